@@ -6,8 +6,8 @@ import hashlib
 import os
 import platform
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import TypeVar
+from dataclasses import dataclass, field, replace
+from typing import TypeVar, cast
 
 import numpy as np
 import torch
@@ -58,7 +58,7 @@ class WorkerSetup:
 
     Without `data` it reads the data set itself, and without `client_split` it partitions it. `stack` limits the clients
     that train at once. `probe` and `measurements` come from the coordinator's probes of the model and the data.
-    Its readers may use `spare_cores`.
+    Its readers may use `spare_cores`. A worker that `is_trial` builds no federation, and its tasks get None instead.
     """
 
     experiment: Experiment
@@ -70,6 +70,7 @@ class WorkerSetup:
     measurements: Mapping[str, Measurement] = field(default_factory=dict)
     synthetic: SyntheticPool | None = None
     spare_cores: int = 0
+    is_trial: bool = False
 
     def install(self) -> list[str]:
         """Give this process the coordinator's project and measurements, and return notes on what stays different."""
@@ -82,30 +83,42 @@ class Worker:
     """Runs pure tasks on one federation."""
 
     federation: Federation
+    is_trial = False
 
     def start(self, setup: WorkerSetup) -> WorkerStartup:
         """Build the federation. An error is returned, not raised, as a remote traceback is hard to read."""
+        self.is_trial = setup.is_trial
         try:
             notes = setup.install()
+            if setup.is_trial:
+                _prepare_process_for(setup.experiment)
+                return WorkerStartup(os.getpid(), notes=notes)
             with gpu_errors():
                 self.federation = Federation(
-                    setup.experiment, setup.data, setup.client_split, probe=setup.probe, on_host=False
+                    setup.experiment, setup.data, setup.client_split, probe=setup.probe, on_host=False, is_pinned=True
                 )
                 self.federation.learner.model.load()
             vars(self.federation)["synthetic"] = setup.synthetic  # this machine may lack the generator
-            add_readers(self.federation, setup.spare_cores, lambda: setup.project)
+            # Readers need no model, and the pickle of one must not stay in memory for them.
+            objects = dict(setup.project.objects)
+            objects.pop(setup.experiment.model.name, None)
+            project = replace(setup.project, objects=objects)
+            add_readers(self.federation, setup.spare_cores, lambda: project)
             self.federation.learner.trainer.stack.most = setup.stack.most
             if not setup.stack.has_graphs:
                 self.federation.learner.trainer.release_graphs()
             return WorkerStartup(os.getpid(), introduction=introduction(self.federation), notes=notes)
         except (Exception, SystemExit) as error:
             raise_if_bug()
-            return WorkerStartup(os.getpid(), failure=_why(error), out_of_memory=isinstance(error, OutOfMemory))
+            failure = describe_failure(error)
+            return WorkerStartup(os.getpid(), failure=failure, out_of_memory=isinstance(error, OutOfMemory))
 
     def run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
         HEAP.trim()
         try:
             with gpu_errors():
+                if self.is_trial:
+                    return task(cast(Federation, None), shared, item)
                 shared, item = resolve_remote((shared, item), self.federation)
                 if self.federation.experiment.training.on_gpu:
                     shared, item = place_inputs(shared, item, self.federation.learner.device)
@@ -130,15 +143,23 @@ def compute_task(
 def divided_data(setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
     """Load and partition the data set as the clients see it, for all workers of a node."""
     setup.install()
-    experiment = setup.experiment
+    _prepare_process_for(setup.experiment)
+    return divide_loaded(setup.experiment, load_dataset(setup.experiment))
+
+
+def _prepare_process_for(experiment: Experiment) -> None:
     training = experiment.training
     prepare_process(training.threads, training.device, training.precision, training.deterministic)
-    data = setup.data or load_dataset(experiment)
+
+
+def divide_loaded(experiment: Experiment, data: Loaded) -> tuple[Loaded, ClientSplit]:
+    """Partition a data set, and return it with any feature skew."""
     changed, client_split = divide_dataset(experiment, data.dataset)
     return data if changed is data.dataset else Loaded.of(changed), client_split
 
 
-def _why(error: BaseException) -> str:
+def describe_failure(error: BaseException) -> str:
+    """Say why a worker cannot build its federation."""
     missing = error.__cause__ if isinstance(error.__cause__, ModuleNotFoundError) else error
     if isinstance(missing, ModuleNotFoundError):
         return f"{missing}; {INSTALL}"

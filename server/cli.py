@@ -286,6 +286,7 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     from fedgen.server.experiment_file import dump
     from fedgen.server.pools.project.snapshot import project_of_run
     from fedgen.server.run.backend import uses_cluster
+    from fedgen.server.run.coordinator import preparing_on_worker
     from fedgen.server.run.loop_choice import check_federation, deployment_of
     from fedgen.server.run.memory_report import plan_lines
     from fedgen.server.screen.run_view import view_for
@@ -302,7 +303,8 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
             make = partial(Federation, on_host=True)
         deployment = deployment_of(experiment, begins=True)
         experiment, make = deployment.plan(experiment, make)
-        with view_for(sys.stdout, json=True) as view, show_progress([view]):  # stdout is for what is printed next
+        # stdout is for what is printed next.
+        with view_for(sys.stdout, json=True) as view, show_progress([view]), preparing_on_worker(experiment):
             federation = check_federation(experiment, begins=True, make=make)
         print(dump(federation.experiment), end="")
         if lines := plan_lines(federation, deployment):

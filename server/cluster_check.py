@@ -14,7 +14,7 @@ from fedgen.server.pools.on_ray.ray_cluster import connect
 from fedgen.server.pools.on_ray.ray_supervisor import WORKER_TIMEOUT_S
 from fedgen.server.pools.on_ray.ray_workers import Machines, WorkerPlaces, in_short
 from fedgen.server.pools.project.notes import describe_snapshot
-from fedgen.server.pools.worker_records import setup_of
+from fedgen.server.pools.worker_records import can_ship, setup_of, with_shipped_data
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,7 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
     experiment = federation.experiment
     here = introduction(federation)  # the setup includes this hash of the data
     setup = setup_of(experiment, search_path, False, federation.probe, federation.synthetic)
+    setup = with_shipped_data(setup, federation, local=False)
     lines = [*describe_snapshot(setup.project)]
     try:
         connection = connect(experiment.runtime.address, 1)
@@ -39,13 +40,13 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
         greetings = _greet_nodes(connection.ray, setup)
     finally:
         connection.leave()
-    has_passed = bool(greetings)
+    has_passed, can_ship_data = bool(greetings), setup.data is None and can_ship(federation.data)
     for name, startup in greetings.items():
         remarks = [*startup.notes]
         machines = Machines(here, lambda event, reason, remarks=remarks: remarks.append(reason))
         fault = startup.failure or machines.compare(startup.introduction, "it")
         has_passed = has_passed and not fault
-        lines.append(f"{name}: {setup.project.explain(fault) if fault else 'ready'}")
+        lines.append(f"{name}: {setup.project.explain(fault, can_ship_data) if fault else 'ready'}")
         lines += [f"  note: {remark}" for remark in remarks]
     if not greetings:
         lines.append("no node has the CPUs and GPUs that a worker takes")
@@ -64,8 +65,9 @@ def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, WorkerStartup]:
         others = frozenset(each["NodeID"] for each in nodes if each is not node)
         if replace(places, avoided=others).places(0):
             actors[name] = worker.options(label_selector={"ray.io/node-id": node["NodeID"]}).remote()
-    sent = ray.put(setup)
-    calls = {name: actor.greet.remote(sent) for name, actor in actors.items()}
+    objects = ray.put(setup.project.objects)
+    sent = ray.put(replace(setup, project=replace(setup.project, objects={})))
+    calls = {name: actor.greet.remote(sent, objects) for name, actor in actors.items()}
     limit = setup.experiment.runtime.worker_timeout_s
     timeout_s = WORKER_TIMEOUT_S if limit == "auto" else limit
     try:

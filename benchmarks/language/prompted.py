@@ -23,6 +23,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.helpers.harness import ROOT, spread, table
 from fedgen import Experiment, Result, run
 from fedgen.contracts.targets import Targets
+from fedgen.data.hub_models import HubSnapshot
 from fedgen.files.folders import data_folder
 from fedgen.models.hub.prompt import load_prompted_model
 
@@ -107,9 +108,10 @@ def _draw_features() -> Features:
 
 def _calibrate(states: Features) -> Features:
     """Standardise the states as fedgen's head does, and return them with the linear layer that equals that head."""
-    folder = import_module("huggingface_hub").try_to_load_from_cache(MODEL, "config.json").removesuffix("config.json")
     targets = Targets("classes", len(WORDS), ("0", "1"))
-    module = load_prompted_model(folder, "model.name", targets, "{text} It was {gap}.", WORDS, length=128)
+    module = load_prompted_model(
+        HubSnapshot.of(MODEL), "model.name", targets, "{text} It was {gap}.", WORDS, length=128
+    )
     head = module.model.get_output_embeddings()
     features = {"weight": head.known * head.deviation, "bias": head.bias.detach()}
     for split in SENTENCES:

@@ -197,15 +197,16 @@ def _write(path: Path, contents: bytes) -> None:
     _written_ns[copy_of(path)] = copy_of(path).stat().st_mtime_ns
 
 
-def unpack_inputs(files: Iterable[InputFile]) -> Path:
-    """Write the files of one setting into a folder of their own, and return the path of the first."""
-    first, *others = files
-    folder = private_folder() / "inputs" / first.sha256
-    folder.mkdir(parents=True, exist_ok=True)
-    for file in (first, *others):
+def input_copy(path: Path) -> Path:
+    """Return the place to which `unpack_inputs` writes one of the driver's paths."""
+    return private_folder() / "inputs" / path.relative_to(path.anchor)
+
+
+def unpack_inputs(files: Iterable[InputFile]) -> None:
+    for file in files:
         assert file.contents is not None
-        np.asarray(file.contents).tofile(folder / file.path.name)
-    return folder / first.path.name
+        input_copy(file.path).parent.mkdir(parents=True, exist_ok=True)
+        np.asarray(file.contents).tofile(input_copy(file.path))
 
 
 def remove_inputs() -> None:

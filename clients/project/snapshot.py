@@ -29,7 +29,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
-from fedgen.files.folders import RECEIVED
+from fedgen.files.folders import RECEIVED, RECEIVED_PATTERNS
 from fedgen.machine.device import gpus
 
 NOTE_PREFIX = "snapshot of the project: "
@@ -37,7 +37,9 @@ NOTE_PREFIX = "snapshot of the project: "
 
 MAX_NAMES = 8
 
-MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not found|does not exist")
+MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not found|does not exist|matches no file")
+
+ABOUT_DATA = re.compile(r"\bdata\.(dataset|partition)|runtime\.data_dir")
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,8 @@ class ProjectSnapshot:
         missed: Those of the `left_out` that the code names.
         left_out: The reason for each file, folder or environment variable (without a slash) that does not travel.
         inputs: The files that settings name, by (key, value) of the setting.
+        input_paths: What such a setting means, if that is not the first of its files: a folder, or a workbook's sheet.
+        patterns: The data files that each pattern in the settings matches.
         main: The definitions of the notebook or script that the experiment names, pickled by value.
         objects: The pickled Python objects of the experiment.
         is_remote: Whether the receiver may be on another machine.
@@ -84,6 +88,8 @@ class ProjectSnapshot:
     missed: Sequence[str] = ()
     left_out: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[tuple[str, str], Sequence[InputFile]] = field(default_factory=dict)
+    input_paths: Mapping[tuple[str, str], Path] = field(default_factory=dict)
+    patterns: Mapping[str, list[str]] = field(default_factory=dict)
     variables: Sequence[Variable] = ()
     environment: Mapping[str, str] = field(default_factory=dict, repr=False)
     main: bytes = field(default=b"", repr=False)
@@ -230,6 +236,8 @@ class ProjectSnapshot:
                 raise FedgenError(f"this process has already imported another version of {path}")
 
     def _receive_inputs(self) -> None:
+        RECEIVED_PATTERNS.clear()
+        RECEIVED_PATTERNS.update(self.patterns)
         if _state.inputs == (wanted := {key: [each.sha256 for each in group] for key, group in self.inputs.items()}):
             return
         RECEIVED.clear()
@@ -238,7 +246,10 @@ class ProjectSnapshot:
             other = next((each for each in group if not each.is_here()), None)
             if other is not None and other.contents is None:
                 raise FedgenError(f"{key} = {value!r}: {other.path} is missing, or differs from the file at the start")
-            RECEIVED[key, value] = group[0].path if other is None else files.unpack_inputs(group)
+            path = self.input_paths.get((key, value), group[0].path)
+            if other is not None:
+                files.unpack_inputs(group)
+            RECEIVED[key, value] = path if other is None else files.input_copy(path)
         _state.inputs = wanted
 
     def _receive_objects(self) -> None:
@@ -248,13 +259,15 @@ class ProjectSnapshot:
         if any(relocate(root) != root for root in self.roots):
             _relocate_script([*definitions.values(), *map(objects.get, self.objects)])
 
-    def explain(self, failure: str) -> str:
+    def explain(self, failure: str, can_ship_data: bool = False) -> str:
         """Add to a worker's failure why the files or environment variables that it names did not travel."""
         names = {name: Path(name).name.removesuffix(".py") for name in self.left_out}
         named = [name for name, short in names.items() if any(f"{mark}{short}" in failure for mark in "'/")]
         reasons = [*map(self._why_unsent, named[:3])]
         if self.is_remote and not reasons and MISSING_FILE.search(failure):
             reasons = ["put a missing file on every node at the same path, or name it in runtime.send"]
+        if can_ship_data and ABOUT_DATA.search(failure) and "'ship'" not in failure:
+            reasons.append('runtime.data = "ship" sends the data set that this machine has loaded')
         return "; ".join([failure, *(reasons or self._unused_modules())])
 
     def suspects(self) -> list[str]:

@@ -82,6 +82,24 @@ class RawTest:
         return torch.arange(count) * len(test_x) // count
 
 
+@dataclass(frozen=True)
+class EmbeddingOrigin:
+    """Identifies embeddings on any device: by the hash of the encoder's inputs, and by a few of their statistics.
+
+    `statistics` are the root mean square of all values, and the means of the first features.
+    """
+
+    sha256: str
+    statistics: tuple[float, ...]
+
+    @classmethod
+    def of(cls, content: str, embeddings: Tensor) -> EmbeddingOrigin:
+        """`content` identifies the inputs of embeddings[s, d]."""
+        root_mean_square = float(embeddings.norm(dim=1).square().mean().sqrt()) / embeddings.shape[1] ** 0.5
+        means = embeddings[:, :8].mean(0).tolist()
+        return cls(hashlib.sha256(content.encode()).hexdigest(), (root_mean_square, *means))
+
+
 class SampleStore(Protocol):
     """Samples of any form, which fedgen refers to by their numbers. `sha256` identifies them."""
 
@@ -134,6 +152,7 @@ class Dataset:
             Unlike `test_client`, it yields to `data.client_test`, and `sha256` does not cover it.
         file_order: The order of the samples in their files, if the reader has sorted them. `sha256` does not cover it.
         shuffles_evaluation: Whether held-out samples are scored in a fixed random order, as they may be sorted.
+        embedding_origin: What the samples were computed from, if they are embeddings. `sha256` does not cover it.
     """
 
     name: str
@@ -170,6 +189,7 @@ class Dataset:
     test_owner: Tensor | None = None
     file_order: FileOrder | None = None
     shuffles_evaluation: bool = False
+    embedding_origin: EmbeddingOrigin | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor
@@ -260,6 +260,7 @@ class ReportContext:
         metrics: The metrics of the round.
         common: The names of the state's tensors that all peers share, and that have no dimension of peers.
         training: int64[s], the positions in `dataset` of the samples that participants hold; none with real sites.
+        on_gpu: As `Inbox.on_gpu`, for items that pass samples through the model.
     """
 
     round: int
@@ -273,6 +274,7 @@ class ReportContext:
     metrics: Mapping[str, float | None] = field(default_factory=dict)
     common: frozenset[str] = frozenset()
     training: Tensor = field(default_factory=lambda: torch.zeros(0, dtype=torch.int64))
+    on_gpu: Callable[[Callable[..., Any], Tensors], Any] | None = None
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

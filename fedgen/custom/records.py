@@ -1,10 +1,15 @@
-"""A copy of the rows of a Hugging Face `datasets.Dataset`, which an experiment holds in its place."""
+"""Copies of the rows of a Hugging Face `datasets.Dataset`: in its place in an experiment, or in its pickle."""
 
 from __future__ import annotations
 
 import json
+import pickle
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any
+
+SENT_ROWS_BYTES = 2_000_000_000
+"""The largest data set whose rows are sent to nodes. They need the cache files of a larger one."""
 
 
 def is_hugging_face_dataset(value: object) -> bool:
@@ -33,3 +38,26 @@ class Records:
 def _to_json(value: Any) -> object:
     """Convert an array to a list, and another value, such as a date, to text."""
     return value.tolist() if hasattr(value, "tolist") else str(value)
+
+
+def reduce_with_rows(dataset: Any) -> tuple[object, ...]:
+    """Pickle a data set that is mapped from cache files with its rows, unless they are too large."""
+    pyarrow = import_module("pyarrow")
+    if dataset.data.nbytes * len(dataset) > SENT_ROWS_BYTES * len(dataset.data):
+        return dataset.__reduce_ex__(4)  # type: ignore[no-any-return]
+    rows, stream = dataset.with_format("arrow")[:], pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(stream, rows.schema) as writer:  # a pickle of these rows would have the whole table
+        writer.write_table(rows)
+    state = dict(vars(dataset))
+    mapped = pickle.dumps({name: state.pop(name) for name in ("_data", "_indices")})
+    return _restore_dataset, (type(dataset), mapped, stream.getvalue().to_pybytes()), state
+
+
+def _restore_dataset(kind: type, mapped: bytes, rows: bytes) -> object:
+    """Map the cache files if this machine has them, as its workers then share the memory. Otherwise use the rows."""
+    dataset: object = object.__new__(kind)
+    try:
+        vars(dataset).update(pickle.loads(mapped))
+    except OSError:
+        vars(dataset).update(_data=import_module("datasets.table").InMemoryTable.from_buffer(rows), _indices=None)
+    return dataset

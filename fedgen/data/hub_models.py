@@ -23,6 +23,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
+from fedgen.files.folders import MODEL_FILES, RECEIVED
 from fedgen.files.progress import say
 from fedgen.machine.transformers_version import warn_if_too_old
 
@@ -117,6 +118,8 @@ class HubSnapshot:
         """
         if name == registry.HUB:
             raise SettingError("'hub' stands for the name of a model, such as 'distilbert/distilbert-base-uncased'")
+        if not weights and (received := received_files(name)):
+            return cls(name, revision or "", received)
         if local := local_revision(name, revision, "model", _files_in):
             folder, digest = local
             return cls(name, digest, folder)
@@ -144,11 +147,17 @@ class HubSnapshot:
         }
 
 
+def received_files(name: str) -> Path | None:
+    """Return the folder in which a worker has the coordinator's tokenizer and settings of a model, if it has any."""
+    return RECEIVED.get((MODEL_FILES, name))
+
+
 def origin_of(config: Any) -> str:
     """Return the name on the Hub or the folder from which a model of transformers was loaded; "" if there is none."""
     origin = str(config.name_or_path)
-    if origin and Path(origin).is_dir():
-        return origin if "/" in origin else f"./{origin}"  # a bare name would be taken for a built-in component
+    as_folder = origin if "/" in origin else f"./{origin}"  # a bare name would be taken for a built-in component
+    if origin and (Path(origin).is_dir() or received_files(as_folder)):
+        return as_folder
     return "" if origin.startswith((".", "/")) else origin
 
 

@@ -15,7 +15,7 @@ import torch
 from safetensors import safe_open
 from torch import Tensor
 
-from fedgen.data.hub_models import HubSnapshot, has_weights, origin_of, package
+from fedgen.data.hub_models import HubSnapshot, has_weights, origin_of, package, received_files
 
 COMPARED_VALUES = 64
 """The number of values of a matrix, at the start of its last row, by which it is recognised."""
@@ -36,7 +36,7 @@ def has_unknown_weights(model: Any) -> bool:
 def loaded_snapshot(model: Any, needed_files: Sequence[str] = (), remedy: str = "") -> HubSnapshot:
     """Return the files that a model came from, and warn if it may have come from a commit with other `needed_files`."""
     name = origin_of(model.config)
-    commits = _possible_commits(model)
+    commits = [] if received_files(name) else _possible_commits(model)
     if not commits:
         return HubSnapshot.of(name, weights=False)
     chosen = HubSnapshot.completed(name, commits[0])

@@ -40,7 +40,7 @@ from fedgen.federation.client_sampling import Participants
 from fedgen.federation.custom_components import custom_parts
 from fedgen.federation.defaults.byzantine_bound import with_byzantine_bound
 from fedgen.federation.defaults.resolve_auto import resolve_for_model, resolve_method_parameters, with_learning_rate
-from fedgen.federation.defaults.shift_units import with_shift_units
+from fedgen.federation.defaults.shift_units import shift_units_of, with_shift_units
 from fedgen.federation.model.gpu_trial import building_device, probe_for_gpu
 from fedgen.federation.model.model_setup import build_model
 from fedgen.federation.model.unprobed_model import is_pretrained
@@ -53,6 +53,7 @@ from fedgen.federation.trials.engine_choice import engine_of
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.compilation import without_compilation
 from fedgen.models.custom_task import WHOLE_SET
+from fedgen.models.hub.prompt_trial import PROMPT_FINDINGS, findings_for_gpu_runs
 from fedgen.models.model import Model
 from fedgen.network.compression.base import Compressor
 from fedgen.network.compression.channel import Channel
@@ -125,7 +126,8 @@ class Components:
         forget_used()  # clears the record of the settings that an earlier run in this process has used
         self.streams = Streams(unresolved.experiment.seed)
         with reporting_conflicts(unresolved, built=self):  # if building fails, conflicting settings may be the cause
-            unresolved = with_shift_units(unresolved, example_data, on_host)
+            PROMPT_FINDINGS.update(probe.prompts if probe else {})
+            unresolved = with_shift_units(unresolved, example_data, probe, on_host)
             method_class = registry.declared_class("method", unresolved.training.effective_method.name)
             self.method_traits: Traits = method_class.traits
             model = self._build_and_probe_model(unresolved, example_data, probe, on_host)
@@ -166,7 +168,7 @@ class Components:
         if probe is None:
             engine, engine_reason = engine_of(unresolved, model, example_data)
             probe = ProbeResult.of(model, engine, engine_reason)
-        self.probe = probe
+        self.probe = replace(probe, shift_units=shift_units_of(unresolved), prompts=findings_for_gpu_runs())
         return model
 
     def _add_learner(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from math import inf, isclose, nan
+from math import ceil, inf, isclose, nan
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,7 @@ from fedgen.evaluation.scalars import SetScalar, find_direction
 from fedgen.evaluation.units import Units
 from fedgen.federation.components import Components
 from fedgen.federation.custom_training import load_function
+from fedgen.federation.trials.probe_result import EvaluationFindings
 from fedgen.lazy_samples import on_device, subset
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
@@ -34,6 +35,8 @@ from fedgen.training.evaluate import KEY, EvaluateContext, EvaluateFunction
 
 SAMPLES_FOR_UNIT = 50
 
+SAMPLES_ON_HOST = 32
+
 
 class CustomEvaluation:
     """The user's test loop with what it declares. It replaces the loss and the metrics on all held-out sets.
@@ -41,41 +44,44 @@ class CustomEvaluation:
     Args:
         components: The model and the method.
         dataset: The data set, on whose test samples the function is tried.
-        known_names: The keys of the function's result. By default, it is tried on the initial model to find them.
+        findings: What another process has found out about the function. By default, it is tried on the initial model.
 
     Attributes:
-        names: The keys of the function's result.
         weight: The key whose value weights a client's result, or None for its number of samples.
         measures: The reported metrics, which are all other keys.
         leading: The metric that is shown first and chooses the best round.
         evaluator: Evaluates a state with the function.
-        ignores_loader, units: Whether it read no sample, and the units of its metrics, if it was tried in this process.
     """
 
-    def __init__(self, components: Components, dataset: Dataset, known_names: tuple[str, ...] | None = None) -> None:
+    def __init__(self, components: Components, dataset: Dataset, findings: EvaluationFindings | None = None) -> None:
         training = components.experiment.training
         function = load_function(KEY, training.evaluate, "model", "loader", "context")
         assert function is not None
         self._model = components.learner.model
         self._function = EvaluateFunction(criterion_on(function, self._model.device), self._model, training.batch_size)
         self.weight: str | None = declared_by(function, "weight", None)
-        self.ignores_loader = False
-        self.units = Units()
-        if known_names is None:
-            result = self._try_initial_model(components, dataset)
-            self.names = tuple(result)
-            _check_declarations(function, self.names)
-            self.ignores_loader = not self._function.has_read_loader
-            self.units = self._find_units(components, dataset, result)
-        else:
-            self.names = known_names
+        if findings is None:
+            findings = self._find(components, dataset)
+            _check_declarations(function, findings.keys)
+        self.findings = findings
 
         # A direction is True if lower is better, and None if that is unknown.
-        directions = {name: find_direction(function, name) for name in self.names if name != self.weight}
+        directions = {name: find_direction(function, name) for name in findings.keys if name != self.weight}
         self.measures = {name: SetScalar(lower_is_better) for name, lower_is_better in directions.items()}
         known_directions = {name: lower for name, lower in directions.items() if lower is not None}
         self.evaluator = Evaluator(self._evaluate_state, known_directions)
         self.leading: str = declared_by(function, "leading", _default_leading_metric(list(self.measures)))
+
+    def _find(self, components: Components, dataset: Dataset) -> EvaluationFindings:
+        """Try the function on the test set or, in a process that only plans a GPU run, on a few of its samples."""
+        if components.experiment.training.on_gpu and self._model.device == HOST:
+            few = slice(0, None, ceil(len(dataset.test_y) / SAMPLES_ON_HOST))
+            with suppress(SettingError):  # the function may need whole sets
+                return EvaluationFindings(tuple(self._try_initial_model(components, dataset, few)))
+        result = self._try_initial_model(components, dataset)
+        ignores_loader = not self._function.has_read_loader
+        units = Units().after(result) if ignores_loader else self._find_units(components, dataset, result)
+        return EvaluationFindings(tuple(result), units, ignores_loader)
 
     @without_compilation()
     def _try_initial_model(
@@ -109,7 +115,7 @@ class CustomEvaluation:
         units = Units().after(result)
         undecided = {name for name, value in result.items() if _may_be_small_percentage(name, value, samples)}
         with suppress(SettingError):  # the function may need whole sets
-            for first in range(0, samples if undecided and not self.ignores_loader else 0, SAMPLES_FOR_UNIT):
+            for first in range(0, samples if undecided else 0, SAMPLES_FOR_UNIT):
                 of_part = self._try_initial_model(components, dataset, slice(first, first + SAMPLES_FOR_UNIT))
                 units = units.after(of_part)
                 if not (undecided := {name for name in undecided if of_part.get(name) == 0}):
@@ -137,7 +143,7 @@ class CustomEvaluation:
 
         {"f1": 0.8} gives each sample [0.8], or [0.8, weight] if a weight is declared. A missing key becomes NaN.
         """
-        new_names = [name for name in result if name not in self.names]
+        new_names = [name for name in result if name not in self.findings.keys]
         if new_names:
             raise FedgenError(
                 f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "

@@ -84,6 +84,7 @@ class Federation(Components):
         client_split: The samples of each client. Default: the experiment's partition.
         probe: The result of probing the model, if another process has done that.
         on_host: Whether to stay on the CPU, whatever `training.device` says.
+        is_pinned: Whether another process has pinned the experiment's revisions, which needs files that this may lack.
 
     Attributes:
         unresolved: The experiment before "auto" was resolved.
@@ -115,9 +116,11 @@ class Federation(Components):
         *,
         probe: ProbeResult | None = None,
         on_host: bool | None = None,
+        is_pinned: bool = False,
     ) -> None:
         self.unresolved = experiment
-        experiment = pin_revisions(experiment)  # of models and data sets from the Hugging Face Hub
+        if not is_pinned:
+            experiment = pin_revisions(experiment)  # of models and data sets from the Hugging Face Hub
         experiment = resolve_device(experiment)
         experiment = apply_suggestions(experiment)  # the defaults of the method, and of the rule "auto"
         training = experiment.training
@@ -167,9 +170,9 @@ class Federation(Components):
         if training.evaluate:
             # Only the process that has tried the model calls the function, to learn which keys it returns.
             was_tried_here = probe is None and self.probe.model_has_run
-            known_names = None if was_tried_here else self.probe.evaluation_keys
-            self.custom_evaluation = CustomEvaluation(self, self.dataset, known_names)
-            self.probe = replace(self.probe, evaluation_keys=self.custom_evaluation.names)
+            findings = None if was_tried_here else self.probe.evaluation
+            self.custom_evaluation = CustomEvaluation(self, self.dataset, findings)
+            self.probe = replace(self.probe, evaluation=self.custom_evaluation.findings)
 
     def _pad_shards(self) -> Tensor:
         """Return int64[N, m], the shards padded to one length. Any root samples of the server are one more row."""
@@ -306,7 +309,7 @@ class Federation(Components):
     @property
     def units(self) -> Units:
         """The units of the metrics, as far as they are known before the first round."""
-        return self.custom_evaluation.units if self.custom_evaluation else Units()
+        return self.probe.evaluation.units
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:

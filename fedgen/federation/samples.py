@@ -21,6 +21,7 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
+from fedgen.data.embedded.encoder_device import cache_label
 from fedgen.federation.data.reading import build_source, create_input_trial, read_with_trial, trains_gan
 from fedgen.federation.data.standardising import normalises_itself, standardise_data
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
@@ -135,7 +136,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "dataset": data.dataset.model_dump(),
         "folders": (str(data_folder(experiment.runtime.data_dir)), registry.search_folders()),
         "partition_column": str(data.partition.params.get("by", "")),
-        "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision),
+        "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision, cache_label()),
         "seed_loading": data.seed_loading,
         "has_regression_loss": has_regression_loss(experiment),
         "trains_gan": trains_gan(experiment),

@@ -301,6 +301,7 @@ class Generative(Method):
             encoder=None if self.encoder is None else Choice.model_validate(self.encoder),
             scaling=self.run_info.scaling,
             largest_side=self.judged_size,
+            device=self.learner.device,
         )
 
     @property

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -24,6 +25,7 @@ from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying, rel
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
+from fedgen.training.learner import Learner
 
 MAX_REPORTED_PEERS = 64
 """In gossip, the report draws its samples from the generators of at most this many peers."""
@@ -84,21 +86,32 @@ class GeneratorEvaluation:
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""
         dataset = context.dataset
+
+        def draw(labels: Tensor) -> Tensor:
+            if context.on_gpu is None:
+                return generators.draw(self.model, labels, self.seed)
+            samples: Tensor = context.on_gpu(partial(_draw_on_worker, generators, labels, self.seed), {})
+            return samples
+
         items: list[ReportItem] = [exhibits.describe_exchange(generators.count, broadcast, context)]
         if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
             items += exhibits.report_membership(generators, context)
         if is_image(dataset.input_shape):
-            items.append(exhibits.draw_sample_grid(generators, self.model, self.seed, dataset))
+            items.append(exhibits.draw_sample_grid(draw, self.model, dataset))
         if not context.last:
             return items
         if len(dataset.classes) > 1 and self.evaluator.classifiers:
-            samples, labels = self.draw_samples(generators, self.evaluator.wanted(context.samples))
+            labels = generators.labels(self.evaluator.wanted(context.samples), self.seed)
             items.append(exhibits.tabulate_baselines(self.evaluator.classifiers, context))
-            items.append(exhibits.tabulate_classes(self.evaluator, samples, labels, dataset))
+            items.append(exhibits.tabulate_classes(self.evaluator, draw(labels), labels, dataset))
         if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
-            samples, _ = self.draw_samples(generators, samples_to_search(dataset.input_shape))
-            items += exhibits.report_copying(samples, dataset)
+            labels = generators.labels(samples_to_search(dataset.input_shape), self.seed)
+            items += exhibits.report_copying(draw(labels), dataset)
         return items
+
+
+def _draw_on_worker(generators: Generators, labels: Tensor, seed: int, learner: Learner, _: Tensors) -> Tensor:
+    return generators.draw(learner.model, labels, seed)
 
 
 def collect_honest_generators(

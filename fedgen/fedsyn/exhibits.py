@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import isfinite
 
 import torch
@@ -55,12 +55,12 @@ def describe_exchange(generator_count: int, broadcast: Broadcast, context: Repor
     return Text("generated-words", "Generated samples", f"{text} {metrics}", section=SECTION)
 
 
-def draw_sample_grid(generators: Generators, model: Model, seed: int, dataset: Dataset) -> Images:
-    """Draw one row per class, with its first real samples (zeros if there are none) and generated ones."""
+def draw_sample_grid(draw: Callable[[Tensor], Tensor], model: Model, dataset: Dataset) -> Images:
+    """Draw one row per class, with its first real samples (zeros if there are none) and those of draw(labels)."""
     classes = torch.arange(min(len(dataset.classes), MAX_GRID_ROWS))
     columns_that_fit = MAX_GRID_VALUES // (len(classes) * dataset.x[0].numel())
     columns = min(MAX_GENERATED_PER_ROW, max(MIN_GENERATED_PER_ROW, columns_that_fit))
-    samples = generators.sampler(model).draw_values(classes.repeat_interleave(columns), seed)
+    samples = _undo_scaling(draw(classes.repeat_interleave(columns)), dataset.scaling)
     rows = []
     for label, generated in enumerate(samples.split(columns)):
         real = _undo_scaling(dataset.x[dataset.y == label][:REAL_PER_ROW], dataset.scaling)

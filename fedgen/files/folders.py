@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import glob
 import os
 from pathlib import Path
@@ -46,6 +47,12 @@ def data_folder(setting: str | None) -> Path:
 RECEIVED: dict[tuple[str, str], Path] = {}
 """On a worker, the coordinator's file for the (key, value) of a setting."""
 
+DATA_FILES, MODEL_FILES = "data", "model"
+"""Keys of `RECEIVED`: for a data file or folder that any setting names, and for the tokenizer of a model."""
+
+RECEIVED_PATTERNS: dict[str, list[str]] = {}
+"""On a worker, the files that a pattern has matched for the coordinator."""
+
 
 def locate(folder: Path, name: str, key: str) -> Path:
     """Find the value of the setting `key` in the data directory, beside the experiment file, or in the working one."""
@@ -53,9 +60,13 @@ def locate(folder: Path, name: str, key: str) -> Path:
         return RECEIVED[key, name]
     own = Path(name).expanduser()
     places = [*dict.fromkeys(each / own for each in _search_folders(folder))]
-    for place in places:
-        if there := _find_existing(place):
-            return there
+    there = next(filter(None, map(_find_existing, places)), None)
+    received = RECEIVED.get((DATA_FILES, name))
+    # This machine's own copy is preferred, as a reader may look for further files beside it.
+    if received and not (there and there.is_file() and filecmp.cmp(there, received, shallow=False)):
+        return received
+    if there:
+        return there
     raise SettingError(
         f"{key} = {name!r} does not exist; looked for {', '.join(map(str, places))}; correct {key}, or set "
         "runtime.data_dir, or the variable FEDGEN_DATA_DIR, to the folder that holds it"
@@ -64,6 +75,8 @@ def locate(folder: Path, name: str, key: str) -> Path:
 
 def expand_pattern(folder: Path, name: str, key: str) -> list[str]:
     """Return the sorted files that a pattern such as "data/*.csv" matches, for `locate`; none if it is a plain path."""
+    if name in RECEIVED_PATTERNS:
+        return RECEIVED_PATTERNS[name]
     own, folders = Path(name).expanduser(), _search_folders(folder)
     if not any(sign in name for sign in "*?[") or any(_find_existing(each / own) for each in folders):
         return []

@@ -13,6 +13,7 @@ from fedgen.custom.analysis.variable_hashes import variables_read_by
 from fedgen.data.embedded.custom_encoder import embed, join_batches
 from fedgen.data.embedded.embeddings import encoder_of, module_of
 from fedgen.errors import SettingError
+from fedgen.machine.device import HOST
 from fedgen.settings.choice import Choice
 
 BATCH_SIZE = 16
@@ -22,16 +23,18 @@ BATCH_SIZE = 16
 class ImageEmbedding:
     """Encodes images x[s, c, h, w] as float64[s, f], after undoing `scaling` and mapping low .. high to 0 .. 1.
 
-    A custom encoder also takes other samples, in the data's units.
+    A custom encoder also takes other samples, in the data's units. The module computes on the `device`, and the
+    samples and their features are on the host.
     """
 
     module: nn.Module
     scaling: Scaling | None
     low: float
     high: float
+    device: torch.device = HOST
 
     @classmethod
-    def of(cls, encoder: Choice, real: Tensor, scaling: Scaling | None) -> ImageEmbedding:
+    def of(cls, encoder: Choice, real: Tensor, scaling: Scaling | None, device: torch.device = HOST) -> ImageEmbedding:
         """Load an encoder for images like the real ones. Raises SettingError."""
         if real.dim() != 4 and ":" not in encoder.name:
             shape = list(real.shape[1:])
@@ -39,7 +42,7 @@ class ImageEmbedding:
         pixels = real if scaling is None else scaling.restored(real)
         low, high = min(0.0, float(pixels.min())), max(1.0, float(pixels.max()))
         module = module_of(encoder_of(encoder.name, encoder.params), lambda: (pixels - low) / (high - low))
-        return cls(module.cpu(), scaling, low, high)
+        return cls(module.to(device), scaling, low, high, device)
 
     def __call__(self, x: Tensor) -> Tensor:
         if not len(x):  # which encoders cannot take
@@ -48,7 +51,7 @@ class ImageEmbedding:
         if x.dim() == 4:
             pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
         with torch.no_grad():
-            batches = (embed(self.module, batch).flatten(1) for batch in pixels.split(BATCH_SIZE))
+            batches = (embed(self.module, each.to(self.device)).flatten(1).cpu() for each in pixels.split(BATCH_SIZE))
             return join_batches(batches, len(pixels)).double()
 
 

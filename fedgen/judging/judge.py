@@ -38,6 +38,7 @@ from fedgen.judging.distances import (
     within,
 )
 from fedgen.judging.embedding import ImageEmbedding, code_of
+from fedgen.machine.device import HOST
 from fedgen.old_names import old_functions
 from fedgen.settings.choice import Choice
 
@@ -184,7 +185,7 @@ class SampleEvaluator:
 
     Features come from `encoder`, or else from `network` trained on the real data, for at most `compared` samples and
     `k` neighbours. `samples` defaults to the size of the real training set. `scaling` is undone for the encoder.
-    Networks get images of at most `largest_side` pixels a side, unless it is 0.
+    Networks get images of at most `largest_side` pixels a side, unless it is 0. Only the encoder runs on the `device`.
     """
 
     classifiers: tuple[str, ...] = ("knn", "logistic")
@@ -196,6 +197,7 @@ class SampleEvaluator:
     encoder: Choice | None = None
     scaling: Scaling | None = None
     largest_side: int = LARGEST_SIDE
+    device: torch.device = HOST
 
     def __post_init__(self) -> None:
         for name in self.classifiers:
@@ -230,14 +232,14 @@ class SampleEvaluator:
         network = replace(self.network, largest_side=self.largest_side)
         settings = (classes, network, self.k, self.compared, self.seed)
         return _KNOWN.get(
-            (settings, self.encoder, code_of(self.encoder)),
+            (settings, self.encoder, code_of(self.encoder), self.encoder and self.device),
             (x, y),
             lambda: RealReference.of(x, y, *settings, self.embedding(x)),
         )
 
     def embedding(self, real_x: Tensor) -> Callable[[Tensor], Tensor] | None:
         """Return the function from samples to the encoder's features, or None. Raises SettingError."""
-        return None if self.encoder is None else ImageEmbedding.of(self.encoder, real_x, self.scaling)
+        return None if self.encoder is None else ImageEmbedding.of(self.encoder, real_x, self.scaling, self.device)
 
     def baselines(
         self, real_x: Tensor, real_y: Tensor, test_x: Tensor, test_y: Tensor, classes: int

@@ -7,7 +7,7 @@ eight blocks it sends one partial sum, and with the first seven it sends three.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 
 from fedgen.basics.amounts import human_bytes
@@ -19,6 +19,7 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
 from fedgen.server.formatting import format_count
+from fedgen.server.memory_plan.object_copies import ObjectCopies
 from fedgen.server.memory_plan.round_memory import WorkerMemory, foreign_neighbours, kept_rows
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, stripe_width
 from fedgen.server.pools.pool import Node
@@ -129,10 +130,13 @@ def needs_of(federation: Federation, state: Tensors, round: int, nodes: Sequence
 def needs_from(memory: WorkerMemory, nodes: Sequence[Node], round: int = 0) -> Needs:
     """The needs of the round that `memory` describes. Those of the collective transport omit its traffic."""
     federation = memory.federation
-    if not federation.experiment.runtime.is_collective:
-        return _needs_with_store(federation, memory.state, memory.broadcast, round, nodes)
-    on_host = memory.host().total() + (federation.experiment.training.device == "cpu") * memory.device().total()
-    return Needs(on_host, federation.data.dataset_bytes, 0, 0, 0)
+    if federation.experiment.runtime.is_collective:
+        on_host = memory.host().total() + (federation.experiment.training.device == "cpu") * memory.device().total()
+        needs = Needs(on_host, federation.data.dataset_bytes, 0, 0, 0)
+    else:
+        needs = _needs_with_store(federation, memory.state, memory.broadcast, round, nodes)
+    copies = ObjectCopies.of(federation)
+    return replace(needs, per_worker=needs.per_worker + copies.per_process, per_node=needs.per_node + copies.size)
 
 
 def _needs_with_store(

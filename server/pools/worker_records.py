@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 from fedgen.clients.worker import WorkerSetup
 from fedgen.errors import SettingError
+from fedgen.federation import Federation
 from fedgen.federation.data.synthetic import SyntheticPool
-from fedgen.federation.samples import Loaded, load_dataset
+from fedgen.federation.samples import Loaded
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.measurements import TAKEN
 from fedgen.files.reading_day import reading_day
@@ -27,6 +28,11 @@ SHIPPED_BYTES_MOST = 2_000_000_000
 SHARED_DATA_BYTES = 1 << 20
 """Size from which the workers of a node share one copy of the data set."""
 
+OTHER_DATA = (
+    "has different data than this machine (its hash differs); set runtime.data_dir to a folder with the same files on "
+    "every machine, or runtime.data = 'ship'"
+)
+
 
 def setup_of(
     experiment: Experiment,
@@ -36,38 +42,51 @@ def setup_of(
     synthetic: SyntheticPool | None = None,
     known: Collection[str] = (),
 ) -> WorkerSetup:
-    """Build the setup of workers. Those that are not `local` get the project's files, and the data if it is shipped.
+    """Build the setup of workers, without data. Those that are not `local` get the project's files.
 
     `known` are the references of the Python objects that they have already.
     """
     project = snapshot_for(experiment, search_path, is_remote=not local, known=known)
-    data = None if local else _data_to_ship(experiment)
-    # A node may have another date, and a worker may start on a later day.
-    experiment = with_reading_day(experiment.model_copy(), reading_day_for(experiment) or reading_day().isoformat())
-    return WorkerSetup(experiment, project, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
+    experiment = with_fixed_reading_day(experiment)
+    return WorkerSetup(experiment, project, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 
 
-def _data_to_ship(experiment: Experiment) -> Loaded | None:
-    """Load the data set if `runtime.data` ships it, or if it holds GPU embeddings, whose last bits vary by machine."""
-    wanted = experiment.runtime.data == "ship"
-    encoded = experiment.training.on_gpu and experiment.data.is_encoded
-    if not (wanted or encoded):
-        return None
-    data = load_dataset(experiment)
+def with_fixed_reading_day(experiment: Experiment) -> Experiment:
+    """Return the experiment for a worker, whose node may have another date, and which may start on a later day."""
+    return with_reading_day(experiment.model_copy(), reading_day_for(experiment) or reading_day().isoformat())
+
+
+def with_shipped_data(setup: WorkerSetup, federation: Federation, local: bool) -> WorkerSetup:
+    """Add the coordinator's samples and their partition to a setup, unless the workers load their own."""
+    if not is_shipped(federation.experiment, federation.data, local):
+        return setup
+    return replace(setup, data=federation.data, client_split=federation.client_split)
+
+
+def can_ship(data: Loaded) -> bool:
+    """Return whether `runtime.data = "ship"` would be accepted."""
+    is_in_memory = not (reads_on_demand(data.x) or reads_on_demand(data.dataset.test_x) or data.dataset.samples)
+    return is_in_memory and data.dataset_bytes <= SHIPPED_BYTES_MOST
+
+
+def is_shipped(experiment: Experiment, data: Loaded, local: bool) -> bool:
+    """Return whether `runtime.data` ships the data set, or it holds GPU embeddings, which are computed only once."""
+    size = data.dataset_bytes
+    if local or experiment.runtime.data != "ship":
+        return experiment.training.on_gpu and experiment.data.is_encoded and size <= SHIPPED_BYTES_MOST
     if reads_on_demand(data.dataset.x) or reads_on_demand(data.dataset.test_x):
         raise SettingError(
             f"runtime.data = 'ship': {data.dataset.name!r} is read on demand, so it cannot be sent to the nodes; copy "
             "the data directory to every node and leave runtime.data out, or set data.dataset.read_once = true for a "
             "torch Dataset that fits in memory"
         )
-    size = data.dataset_bytes
-    if size > SHIPPED_BYTES_MOST and wanted:
+    if size > SHIPPED_BYTES_MOST:
         raise SettingError(
             f"runtime.data = 'ship': {data.dataset.name!r} has {human_bytes(size)}, and at most "
             f"{human_bytes(SHIPPED_BYTES_MOST)} are sent to the nodes; copy the data directory to every node and leave "
             "runtime.data out"
         )
-    return data if size <= SHIPPED_BYTES_MOST else None
+    return True
 
 
 IN_FLIGHT = 2

@@ -5,25 +5,18 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
-from fedgen import registry
 from fedgen.basics.notes import Topic
-from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.defaults.resolve_auto import coordinates_on_host, resolve_device
-from fedgen.federation.model.gpu_trial import custom_model_keys
-from fedgen.federation.trials.probe_result import ProbeResult
-from fedgen.files.progress import say
-from fedgen.machine.device import chosen_gpu, gpus, has_gpu
+from fedgen.machine.device import chosen_gpu, gpus
 from fedgen.machine.linux import is_linux
 from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
 from fedgen.server.formatting import format_count
-from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_or_raise
-from fedgen.settings.experiment import Experiment, with_values
+from fedgen.server.pools.pool import cores, default_workers
+from fedgen.settings.experiment import Experiment
 
 
 @dataclass(frozen=True)
@@ -62,19 +55,19 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("ray", f"{'RAY_ADDRESS' if runtime.address is None else 'runtime.address'} is given")
     if runtime.is_collective:
         return Backend("ray", 'runtime.transport = "collective"')
-    if task := _confining_task(federation.experiment):
+    if task := confining_task(federation.experiment):
         return _backend_in_task(federation, task)
     if runtime.workers != "auto":
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
-    if on_gpu and not gpus() and _has_joined_ray():
+    if on_gpu and not gpus() and has_joined_ray():
         return Backend("ray", "this program has joined Ray, and has no GPU itself")
-    if federation.method_traits.own_server and not _has_joined_ray():  # clients must not share the server's process
+    if federation.method_traits.own_server and not has_joined_ray():  # clients must not share the server's process
         return Backend("ray" if on_gpu else "processes")
     if blocks_a_round(federation) < 2:
         return Backend("serial", "a round is one block, which one worker would train alone")
     if (gpu := chosen_gpu(federation.experiment.training.device)) is not None:
         return Backend("serial", f"the run is to use GPU {gpu} alone")
-    if _has_joined_ray():
+    if has_joined_ray():
         return Backend("ray", "this program has joined Ray")
     if (gpus() if on_gpu else cores()) < 2:
         return Backend("serial", f"there is one {'GPU' if on_gpu else 'CPU core'}")
@@ -85,7 +78,7 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
     return Backend("processes", idle, sparing=True)
 
 
-def _confining_task(experiment: Experiment) -> TaskResources | None:
+def confining_task(experiment: Experiment) -> TaskResources | None:
     """Return the resources of the Ray task in which the run trains, unless its settings ask for Ray workers."""
     runtime = experiment.runtime
     if runtime.backend == "ray" or runtime.address is not None or runtime.is_collective:
@@ -128,72 +121,20 @@ def idle_gpu_notes(experiment: Experiment) -> list[str]:
     ]
 
 
-def _has_joined_ray() -> bool:
+def has_joined_ray() -> bool:
     return "ray" in sys.modules and bool(sys.modules["ray"].is_initialized())
 
 
 def uses_cluster(experiment: Experiment) -> bool:
     """Return whether the run may train on a Ray that it does not start: one that is named, or that was joined."""
     runtime = experiment.runtime
-    if runtime.backend not in ("auto", "ray") or runtime.sites is not None or _confining_task(experiment):
+    if runtime.backend not in ("auto", "ray") or runtime.sites is not None or confining_task(experiment):
         return False
-    if _has_joined_ray():
+    if has_joined_ray():
         from fedgen.server.pools.on_ray.ray_cluster import is_own_ray
 
         return not is_own_ray()
     return (runtime.address or os.environ.get("RAY_ADDRESS") or "local") != "local"
-
-
-def coordinator_of(experiment: Experiment) -> Federation:
-    """Build the coordinator's federation. With Ray it stays on the host, and device "auto" follows the cluster."""
-    runtime = experiment.runtime
-    if task := _confining_task(experiment):
-        return Federation(experiment if task.gpus else resolve_device(experiment, gpus=0))
-    may_use_ray = runtime.backend in ("auto", "ray")
-    has_cluster = may_use_ray and bool(runtime.address or os.environ.get("RAY_ADDRESS") or _has_joined_ray())
-    if has_cluster and experiment.training.device == "auto":
-        from fedgen.server.pools.on_ray.ray_cluster import cluster_gpus
-
-        experiment = resolve_device(experiment, cluster_gpus(runtime.address))
-    if has_cluster and custom_model_keys(experiment) and not has_gpu(experiment.training.device):
-        return _tried_on_worker(experiment)
-    undecided = may_use_ray and not coordinates_on_host(experiment) and resolve_device(experiment).training.on_gpu
-    if not (undecided and (has_cluster or gpus() > 1 or runtime.workers != "auto")):
-        return Federation(experiment)
-    federation = Federation(experiment, on_host=True)  # the backend depends on its blocks
-    if backend_of(federation).name == "ray":
-        return federation
-    return Federation(experiment, federation.data, federation.client_split, probe=federation.probe, on_host=False)
-
-
-def _tried_on_worker(experiment: Experiment) -> Federation:
-    """Build the federation of a coordinator without a GPU, with the trials of custom code on a worker's."""
-    from fedgen.server.pools.on_ray.ray_cluster import cluster_gpus
-    from fedgen.server.pools.on_ray.ray_pool import RayPool
-
-    try:
-        has_gpus = cluster_gpus(experiment.runtime.address) > 0
-    except FedgenError:  # which the run reports when it needs the cluster
-        has_gpus = False
-    if not has_gpus:
-        return Federation(experiment, on_host=True)
-    alone = with_values(experiment, runtime={"workers_per_gpu": 1})
-    untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
-    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), _show_wait, is_trial=True)) as pool:
-        (probe,) = results_or_raise(
-            pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU"
-        )
-    return Federation(experiment, untried.data, untried.client_split, probe=probe, on_host=True)
-
-
-def _show_wait(event: str, reason: str, **details: object) -> None:
-    """Say why the trial's worker is missing. The run's own workers repeat all other events."""
-    if event == "workers":
-        say(reason)
-
-
-def _probe_on_worker(untried: Federation, _: None, experiment: Experiment) -> ProbeResult:
-    return Federation(experiment, untried.data, untried.client_split, on_host=False).probe
 
 
 def blocks_a_round(federation: Federation) -> int:

@@ -12,6 +12,7 @@ from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.run.backend import uses_cluster
+from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.loop_choice import check_federation, deployment_of
 from fedgen.server.run.resuming.given_objects import register_objects
 from fedgen.server.screen.warning_log import log_warning, print_notes
@@ -58,7 +59,8 @@ def check(experiment: Experiment) -> None:
     register_objects(experiment)
     if uses_cluster(experiment):
         print_notes(describe_snapshot(snapshot_for(experiment, experiment.search_path, is_remote=True)))
-    federation = check_federation(experiment, begins=True)
+    with preparing_on_worker(experiment):
+        federation = check_federation(experiment, begins=True)
     for note in deployment_of(experiment, begins=True).notes(federation):
         if isinstance(note, WarningNote):
             log_warning(note)

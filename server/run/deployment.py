@@ -22,12 +22,14 @@ from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster
 from fedgen.server.memory_plan.memory_check import check_room
+from fedgen.server.memory_plan.object_copies import ObjectCopies
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.rounds.star.local_only import LocalLoop
 from fedgen.server.rounds.star.loop import StarLoop
-from fedgen.server.run.backend import Backend, backend_of, coordinator_of, idle_gpu_notes
+from fedgen.server.run.backend import Backend, backend_of, idle_gpu_notes
+from fedgen.server.run.coordinator import coordinator_of
 from fedgen.server.run.notes.after_training import notes_after
 from fedgen.server.run.notes.earlier_run_checks import problems_with_earlier_runs
 from fedgen.server.run.notes.time_estimate import round_s
@@ -105,7 +107,8 @@ class Deployment:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (Topic.EARLIER_RUN.warning(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
-        return [*problems, *notes(federation, of_data), *about_gpus]
+        about_memory = ObjectCopies.of(federation).notes(has_workers=self.backend(federation).name == "ray")
+        return [*problems, *notes(federation, of_data), *about_gpus, *about_memory]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return notes_after(federation, run_state.state, counted_participants(federation, run_state))

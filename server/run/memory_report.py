@@ -15,6 +15,7 @@ from fedgen.machine.ray_task import inherited_address
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.server.formatting import format_count
 from fedgen.server.memory_plan.cluster_plan import needs_from, nodes_of_cluster
+from fedgen.server.memory_plan.object_copies import ObjectCopies
 from fedgen.server.memory_plan.round_memory import Parts, Use, WorkerMemory, assumed_broadcast, kept_rows
 from fedgen.server.pools.pool import Node, default_workers
 from fedgen.server.pools.system_limits import exhausted_memory, limit_reached
@@ -69,6 +70,8 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
         if federation.experiment.runtime.is_collective:
             of_worker = memory.host() + (Counter() if on_gpu else memory.device())
             rows = {name: fullest.workers * size for name, size in _by_name(of_worker).items()} | {stored: rows[stored]}
+            if object_bytes := ObjectCopies.of(federation).per_process:
+                rows["copies of the model object"] = fullest.workers * object_bytes
         share = f"{fullest.workers} of {format_count(workers, 'worker')}"
         lines += _table(f"Memory plan for the host of a node with {share} (estimated)", rows, "total")
     return lines

@@ -100,7 +100,9 @@ class PoolFactory:
 
     def _add_readers(self, backend: Backend) -> None:
         """Give this process and its forks the processes that read samples ahead, until the run ends."""
-        take_snapshot = partial(snapshot_for, self.federation.experiment, self.search_path, is_remote=False)
+        experiment = self.federation.experiment
+        unneeded = [experiment.model.name]
+        take_snapshot = partial(snapshot_for, experiment, self.search_path, is_remote=False, known=unneeded)
         add_readers(self.federation, spare_cores(self.federation, backend), take_snapshot)
         self.call_at_end(self.federation.readers.close)
 

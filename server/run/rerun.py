@@ -8,6 +8,7 @@ from pathlib import Path
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
+from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.loop_choice import deployment_of, loop_of
 from fedgen.server.run.result import Result
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
@@ -27,7 +28,7 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
     Raises SettingError if it has other settings or, once it has finished, other code, data or initial weights.
     """
     recorded, run = Recorded.read(folder), StoredRun(folder)
-    with recorded.explaining_other_clients():
+    with recorded.explaining_other_clients(), preparing_on_worker(experiment):
         changes = changes_in(experiment, recorded, substitutes_for(experiment, recorded))
     for key in ADJUSTABLE:
         if key in changes:

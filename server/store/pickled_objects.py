@@ -12,18 +12,21 @@ from typing import Any, TextIO
 
 from fedgen.custom import objects
 from fedgen.custom.origin import is_function, is_importable
+from fedgen.custom.records import is_hugging_face_dataset, reduce_with_rows
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 
 
-def pickle_objects(experiments: Iterable[Experiment], known: Collection[str] = ()) -> dict[str, bytes]:
+def pickle_objects(
+    experiments: Iterable[Experiment], known: Collection[str] = (), is_remote: bool = False
+) -> dict[str, bytes]:
     """Return {reference: pickle} for `objects.receive`, except `known` ones. Raises SettingError if that fails."""
     keys = {reference: key for each in experiments for key, reference in objects.references_in(each.model_dump())}
     pickled = {}
     for held in filter(None, (objects.lookup(reference) for reference in keys if reference not in known)):
         try:
-            pickled[held.reference] = dumps((held.value, held.modules))
+            pickled[held.reference] = dumps((held.value, held.modules), is_remote=is_remote)
         except Exception as error:
             raise SettingError(
                 f"{keys[held.reference]} {held.reference!r} cannot be sent to other processes "
@@ -83,8 +86,11 @@ class TooLarge(Exception):
     """A pickle would exceed its limit."""
 
 
-def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
-    """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`."""
+def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False) -> bytes:
+    """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`.
+
+    If that process `is_remote`, it may lack the cache files of a `datasets.Dataset`, and also gets its rows.
+    """
     import numpy as np
     import torch
     from ray.cloudpickle import CloudPickler  # only that sends lambdas, and classes of `__main__`, by value
@@ -98,6 +104,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
                 return getattr, (os, "environ")
             if type(each) is type(Path()):
                 return _path_here, (str(each),)
+            if is_remote and is_hugging_face_dataset(each) and each.cache_files:
+                return reduce_with_rows(each)
             if _is_open_log(each):
                 return _continue_log, (os.path.abspath(each.name), each.encoding)
             is_cached = is_function(each) and hasattr(each, "cache_parameters")  # which would be sent by its name

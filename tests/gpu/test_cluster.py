@@ -5,11 +5,13 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 import torch
+from gpu_features import FEATURES, LARGE_MODELS, check_cpu_passes, check_gpu_memory, save_files
 from on_gpus import X, Y, completed, custom, events, needs_two_gpus, net, process_without_gpu, seeing, train
 from paths import HELPERS
 from ports import free_port
@@ -55,6 +57,7 @@ def on_head():
         from fedgen.server.pools.on_ray.ray_cluster import connect
         from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
+        del os.environ["EMULATED_GPUS"]  # which the helpers name, so that it would travel to the nodes
         sys.kept = ExitStack()
         sys.kept.callback(connect(address, 0).leave)
         sys.kept.enter_context(workers_kept())
@@ -215,6 +218,27 @@ def test_the_head_passes_no_data_set_through_the_model(on_head, tmp_path):
 
     loss_on_cluster(on_head, tmp_path, tables)
     assert on_head(lambda runtime: sum(sys.passed)) < 1000
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return save_files(tmp_path_factory.mktemp("models"))
+
+
+CHEAP_FEATURES = ("test_loop", "custom_encoder", "gan_with_encoder_and_report")
+
+
+@pytest.mark.parametrize(
+    "feature", [name if name in CHEAP_FEATURES else pytest.param(name, marks=pytest.mark.slow) for name in FEATURES]
+)
+def test_a_cpu_gets_no_more_samples_in_a_larger_run(feature, files, on_head, tmp_path):
+    on_head(partial(check_cpu_passes, feature, files, tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", LARGE_MODELS)
+def test_a_gpu_holds_a_pretrained_model_once(form, files, on_head, tmp_path):
+    on_head(partial(check_gpu_memory, form, files, tmp_path))
 
 
 def test_a_nondeterministic_rule_gets_a_clear_note(on_head, tmp_path):

@@ -17,6 +17,7 @@ from fedgen.parameters import canonical
 from fedgen.server.pools.on_ray.ray_broadcast import INLINE_BYTES
 from fedgen.server.pools.pool import TaskItems, WorkLost
 from fedgen.server.run.pool_factory import PoolFactory
+from fedgen.server.run.trial_worker import TrialWorker
 
 COORDINATOR = "coordinator"
 
@@ -139,6 +140,13 @@ class OneGpuCluster(SimulatedCluster):
         return with_leaves(self._stores[held.node][held.value], OnHost, lambda each: each.tensor)
 
 
+class SimulatedTrialPool:
+    """Calls the functions of the worker that prepares a GPU run in this process."""
+
+    def map(self, task, items, shared):
+        return [task(None, shared, item) for item in items]
+
+
 def simulate(monkeypatch, kind=SimulatedCluster, **settings):
     """Runs with runtime.backend = "ray" use a simulated cluster; returns the list to which each is added."""
     clusters = []
@@ -151,4 +159,5 @@ def simulate(monkeypatch, kind=SimulatedCluster, **settings):
         return clusters[-1]
 
     monkeypatch.setattr(PoolFactory, "start", start)
+    monkeypatch.setattr(TrialWorker, "_start", lambda worker: SimulatedTrialPool())
     return clusters

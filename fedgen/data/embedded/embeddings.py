@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.contracts.dataset import EmbeddingOrigin
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.custom.analysis.variable_hashes import UserModules, variables_read_by
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
@@ -28,7 +29,7 @@ from fedgen.custom.origin import is_custom, is_user_code
 from fedgen.custom.torchscript import refuse_exported
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
 from fedgen.data.embedded.custom_encoder import embed, join_batches
-from fedgen.data.embedded.encoder_device import device_label
+from fedgen.data.embedded.encoder_device import cache_label
 from fedgen.data.intake import TOGETHER
 from fedgen.data.preparation import read_intake
 from fedgen.errors import SettingError
@@ -84,6 +85,7 @@ class ScaledEmbeddings(NamedTuple):
     parts: Parts
     factor: float
     learned: Mapping[str, Tensor]
+    origin: EmbeddingOrigin
 
 
 @dataclass(frozen=True)
@@ -118,7 +120,7 @@ class Encoding:
             stored = store_embeddings(path, stored) if key else stored
         x, test_x, learned = stored
         factor = 1.0 if self.norm is None or self.norm == "none" else self.norm / float(x.norm(dim=1).mean())
-        return ScaledEmbeddings((factor * x, factor * test_x), factor, learned)
+        return ScaledEmbeddings((factor * x, factor * test_x), factor, learned, EmbeddingOrigin.of(content, x))
 
     def _hash(self, encoder: object, content: str) -> str:
         """Hash everything that the embeddings depend on: samples, encoder, code, device and weights.
@@ -126,7 +128,7 @@ class Encoding:
         Return "" for custom code that reads what cannot be hashed, whose embeddings are then not cached.
         """
         named = [content, self.name, dict(self.parameters), torch.__version__]
-        digest = hashlib.sha256(json.dumps(named, sort_keys=True).encode() + device_label().encode())
+        digest = hashlib.sha256(json.dumps(named, sort_keys=True).encode() + cache_label().encode())
         parts = encoder.modules() if isinstance(encoder, nn.Module) else [encoder]
         for kind in dict.fromkeys(map(type, parts)):  # the code of libraries counts by its files
             with suppress(TypeError, OSError):  # it has none, as in a notebook
@@ -158,7 +160,10 @@ def encoder_of(name: str, parameters: Mapping[str, object], key: str = "data.dat
 
 def is_fitted(name: str, parameters: Mapping[str, object]) -> bool:
     """Return whether an encoder may learn from the training samples."""
-    encoder = encoder_of(name, parameters)
+    return learns_from_samples(encoder_of(name, parameters))
+
+
+def learns_from_samples(encoder: object) -> bool:
     return bool(encoder.learned) if isinstance(encoder, LearnedEncoder) else not isinstance(encoder, nn.Module)
 
 

@@ -28,11 +28,18 @@ from fedgen.data.embedded.embeddings import (
     Parts,
     build_component,
     encoder_of,
+    learns_from_samples,
     module_of,
     pin_revision,
     tensors_to_base64,
 )
-from fedgen.data.embedded.encoder_device import device_label, encoded_batches, encoder_device
+from fedgen.data.embedded.encoder_device import (
+    device_label,
+    encode_on_worker,
+    encoded_batches,
+    encoder_device,
+    worker_warnings,
+)
 from fedgen.data.hub_models import Revision
 from fedgen.data.intake import TOGETHER
 from fedgen.data.preparation import intake_of
@@ -46,6 +53,9 @@ from fedgen.settings.history import Historical
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
 """The readings that were the default of these data sets when that of `encoded` was 2."""
+
+PART_BYTES = 512 << 20
+"""The size of the samples that are sent to a worker at a time."""
 
 
 @register("dataset", "encoded")
@@ -137,8 +147,9 @@ def encode_dataset(inner: Dataset, encoding: Encoding, table: Mapping[str, objec
     encoder = encoder_of(encoding.name, encoding.parameters, encoding.key)
     module = cache(lambda: module_of(encoder, lambda: inner.x))
     together = encoder.together if isinstance(encoder, LearnedEncoder) else TOGETHER
-    encode = partial(_encode_samples, module, inner, encoding, together)
-    (x, test_x), factor, learned = encoding.embeddings(folder, encoder, inner.sha256, encode, module)
+    sample_encoder = _SampleEncoder(encoding, together, inner.name)
+    encode = partial(_encode_samples, sample_encoder, encoder, module, inner)
+    (x, test_x), factor, learned, origin = encoding.embeddings(folder, encoder, inner.sha256, encode, module)
     intake = EncodedInputReader(
         intake_of(inner), encoding.name, encoding.parameters, factor, table, tensors_to_base64(learned)
     )
@@ -151,6 +162,8 @@ def encode_dataset(inner: Dataset, encoding: Encoding, table: Mapping[str, objec
         schema=None,
         intake=intake,
         raw_test=_raw_test(inner) if ":" in encoding.name else None,
+        remarks=(*inner.remarks, *worker_warnings()),
+        embedding_origin=replace(origin, sha256=(inner.embedding_origin or origin).sha256),
     )
 
 
@@ -164,37 +177,70 @@ def _raw_test(inner: Dataset) -> RawTest | None:
     return replace(raw, x=x if raw.x is None else raw.x.to(x))
 
 
-def _encode_samples(make_module: Callable[[], nn.Module], inner: Dataset, encoding: Encoding, together: int) -> Parts:
-    device = encoder_device()
-    module = make_module().to(device)
-    is_own = ":" in encoding.name
+def _encode_samples(
+    sample_encoder: _SampleEncoder, encoder: object, make_module: Callable[[], nn.Module], inner: Dataset
+) -> Parts:
+    """Encode the training and the test samples, on a worker if there is one. `make_module` caches its result."""
 
-    def encode(samples: Tensor, batch: slice) -> Tensor:
-        if not is_own:
+    def list_jobs(samples: Tensor) -> Iterator[Callable[[], Tensor]]:
+        fitted = make_module() if learns_from_samples(encoder) else None  # a worker builds any other encoder itself
+        batch_bytes = sample_encoder.together * samples.shape[1:].numel() * samples.dtype.itemsize
+        size = sample_encoder.together * max(1, PART_BYTES // batch_bytes)
+        for first in range(0, len(samples), size):
+            say(f"encoding {inner.name} on a worker: {first:,} of {len(samples):,} samples")
+            yield partial(sample_encoder.encode_part, fitted, samples[first : first + size].clone(), first)
+
+    def encode(samples: Tensor) -> Tensor:
+        embeddings = encode_on_worker(list_jobs(samples))
+        return sample_encoder.encode(make_module(), samples) if embeddings is None else embeddings
+
+    return encode(inner.x), encode(inner.test_x)
+
+
+@dataclass(frozen=True)
+class _SampleEncoder:
+    """Passes the samples of the data set `name` through an encoder, in batches of `together`."""
+
+    encoding: Encoding
+    together: int
+    name: str
+
+    def encode_part(self, fitted: nn.Module | None, samples: Tensor, first: int) -> Tensor:
+        """The job of a worker, for the samples from number `first`."""
+        if fitted is not None:
+            return self.encode(fitted, samples, first)
+        encoder = encoder_of(self.encoding.name, self.encoding.parameters, self.encoding.key)
+        return self.encode(module_of(encoder, lambda: samples), samples, first)
+
+    @torch.no_grad()
+    def encode(self, module: nn.Module, samples: Tensor, first: int = 0) -> Tensor:
+        """Return the embeddings [s, d] on the host."""
+        device = encoder_device()
+        encode_batch = partial(self._encode_batch, module.to(device), device, samples, first)
+        batches = [slice(start, start + self.together) for start in range(0, len(samples), self.together)]
+
+        def checked_parts() -> Iterator[Tensor]:
+            parts = encoded_batches(encode_batch, batches, in_threads=":" not in self.encoding.name)
+            for batch, part in zip(batches, parts, strict=True):
+                done = min(batch.stop, len(samples))
+                yield self.encoding.checked(part, done - batch.start, "sample")
+                say(f"encoding {self.name}: {done:,} of {len(samples):,} samples")
+
+        return join_batches(checked_parts(), len(samples))
+
+    def _encode_batch(
+        self, module: nn.Module, device: torch.device, samples: Tensor, first: int, batch: slice
+    ) -> Tensor:
+        if ":" not in self.encoding.name:
             return embed(module, samples[batch].to(device))
         x = samples[batch].to(device, copy=True)  # which custom code may change in place
         try:
-            with seeded("encoder", batch.start), cuda_as_host(bool(device_label()) and device == HOST):
+            with seeded("encoder", first + batch.start), cuda_as_host(bool(device_label()) and device == HOST):
                 return embed(module, x)
         except (FedgenError, torch.OutOfMemoryError):
             raise
         except Exception as error:
             raise SettingError(
-                f"{encoding.key} {encoding.name!r} cannot take the samples of the data, which are "
+                f"{self.encoding.key} {self.encoding.name!r} cannot take the samples of the data, which are "
                 f"{str(x.dtype).removeprefix('torch.')}{[*x.shape[1:]]} each ({format_exception(error)})"
             ) from error
-
-    def rows(samples: Tensor) -> Tensor:
-        batches = [slice(first, first + together) for first in range(0, len(samples), together)]
-
-        def checked_parts() -> Iterator[Tensor]:
-            parts = encoded_batches(partial(encode, samples), batches, in_threads=not is_own)
-            for batch, part in zip(batches, parts, strict=True):
-                done = min(batch.stop, len(samples))
-                yield encoding.checked(part, done - batch.start, "sample")
-                say(f"encoding {inner.name}: {done:,} of {len(samples):,} samples")
-
-        return join_batches(checked_parts(), len(samples))
-
-    with torch.no_grad():
-        return rows(inner.x), rows(inner.test_x)

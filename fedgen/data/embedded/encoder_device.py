@@ -1,16 +1,24 @@
-"""The device of frozen encoders while a data set is loaded: the GPU, if the experiment trains on one."""
+"""The device of frozen encoders while a data set is loaded: the GPU, if the experiment trains on one.
+
+That GPU may be a worker's. The samples are then sent to it in parts, so its node needs only the encoder.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import Topic
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.tracebacks import format_exception
+from fedgen.errors import FedgenError, SettingError
 from fedgen.machine.cores import on_all_cores
 from fedgen.machine.device import (
     HOST,
@@ -23,11 +31,82 @@ from fedgen.machine.device import (
     on_host,
     release_gpu_memory,
 )
+from fedgen.machine.faults import MachineFault
 from fedgen.machine.process import deterministic_if_possible
 
 Batch = TypeVar("Batch")
 
 _LABEL: ContextVar[str] = ContextVar("label", default="")
+
+
+@dataclass
+class EncoderWorker:
+    """Calls pickled functions on a worker's GPU. `failure` says why it could not, after which it is not asked again."""
+
+    call: Callable[[Callable[[], Tensor]], Tensor]
+    failure: str = ""
+
+
+_WORKER: ContextVar[EncoderWorker | None] = ContextVar("worker", default=None)
+
+_CACHE_SUFFIX: ContextVar[str] = ContextVar("cache_suffix", default="")
+
+
+@contextmanager
+def encoding_on_worker(call: Callable[[Callable[[], Tensor]], Tensor] | None) -> Iterator[None]:
+    """Let a worker compute the embeddings of GPU runs, given a function that calls its argument there."""
+    token = _WORKER.set(None if call is None else EncoderWorker(call))
+    try:
+        yield
+    finally:
+        _WORKER.reset(token)
+
+
+@contextmanager
+def encoding_here() -> Iterator[None]:
+    """Let this machine compute the embeddings, and ignore any cached ones that a worker may have computed."""
+    token = _CACHE_SUFFIX.set(" here")
+    try:
+        with encoding_on_worker(None):
+            yield
+    finally:
+        _CACHE_SUFFIX.reset(token)
+
+
+def encode_on_worker(jobs: Iterable[Callable[[], Tensor]]) -> Tensor | None:
+    """Concatenate the embeddings of these jobs. Return None if there is no worker, or it cannot compute them."""
+    worker = _WORKER.get()
+    if worker is None or worker.failure:
+        return None
+    try:
+        return torch.cat([worker.call(partial(_run_job, job, _LABEL.get())) for job in jobs])
+    except Exception as error:  # if the encoder itself is at fault, this process will raise the same error
+        raise_if_bug()
+        worker.failure = str(error) if isinstance(error, FedgenError) else format_exception(error)
+        return None
+
+
+def _run_job(job: Callable[[], Tensor], label: str) -> Tensor:
+    token = _LABEL.set(label)
+    try:
+        return job()
+    except SettingError as error:  # such as a model that is not in this node's cache
+        raise MachineFault(str(error)) from error
+    finally:
+        _LABEL.reset(token)
+
+
+def worker_warnings() -> tuple[str, ...]:
+    """Return a warning if a worker was to compute the embeddings, and this machine's CPU has done so instead."""
+    worker = _WORKER.get()
+    if worker is None or not worker.failure or gpus():
+        return ()
+    return (
+        Topic.IDLE_GPU.warning(
+            f"this machine's CPU has encoded the samples, as no worker could ({worker.failure}); to encode on a GPU, "
+            "give the nodes the encoder and the packages that it needs"
+        ),
+    )
 
 
 @contextmanager
@@ -46,8 +125,13 @@ def encoding_for(device: str, precision: str) -> Iterator[None]:
 
 
 def device_label() -> str:
-    """Return the cache label that separates GPU embeddings, whose last bits differ, from CPU embeddings ("")."""
+    """Return the kind of GPU arithmetic of the experiment, whose last bits differ from those of a CPU ("")."""
     return _LABEL.get()
+
+
+def cache_label() -> str:
+    """Return what, besides the samples and the encoder, distinguishes cached embeddings."""
+    return _LABEL.get() + _CACHE_SUFFIX.get()
 
 
 def encoder_device() -> torch.device:

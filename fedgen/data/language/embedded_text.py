@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -15,7 +16,16 @@ from torch import Tensor
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
-from fedgen.data.embedded.embeddings import Encoding, Norm, Parts, TruncatingEncoder, build_component, pin_revision
+from fedgen.data.embedded.embeddings import (
+    Encoding,
+    Norm,
+    Parts,
+    ScaledEmbeddings,
+    TruncatingEncoder,
+    build_component,
+    pin_revision,
+)
+from fedgen.data.embedded.encoder_device import encode_on_worker, worker_warnings
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.texts import Embedded, Sentences, Texts
 from fedgen.registry import register
@@ -54,7 +64,7 @@ class EmbeddedSentences(Sentences):
         encoding = Encoding(self.encoder, parameters, self.norm)
 
         remarks: list[str] = []
-        factors: list[float] = []
+        results: list[ScaledEmbeddings] = []
 
         def encode(*splits: Texts) -> Parts:
             parts = [texts for texts, *_ in splits]
@@ -63,10 +73,9 @@ class EmbeddedSentences(Sentences):
             if isinstance(encoder, TruncatingEncoder):
                 for file, texts in zip((files.train.name, files.test.name), parts, strict=True):
                     remarks.extend(_note_truncation(texts, encoder.limit, file))
-            (x, test_x), factor, _ = encoding.embeddings(
-                folder, encoder, json.dumps(parts), lambda: self._encode_samples(encoder, encoding, *parts)
-            )
-            factors.append(factor)
+            compute = partial(_encode_splits, encoder, encoding, parts)
+            results.append(encoding.embeddings(folder, encoder, json.dumps(parts), compute))
+            x, test_x = results[0].parts
             if alike and not count_duplicates(x, test_x):  # an encoder may round them differently
                 remarks.append(
                     Topic.LEAK.warning(
@@ -78,17 +87,28 @@ class EmbeddedSentences(Sentences):
 
         dataset = self.encoded(files, f"{files.name} by {self.encoder}", encode)
         read = self.text, self.label, self.reading
-        intake = Embedded(*read, self.encoder, factors[0], parameters)
-        return replace(dataset, remarks=(*dataset.remarks, *remarks), intake=intake)
+        intake = Embedded(*read, self.encoder, results[0].factor, parameters)
+        remarks += worker_warnings()
+        return replace(dataset, remarks=(*dataset.remarks, *remarks), intake=intake, embedding_origin=results[0].origin)
 
-    @staticmethod
-    def _encode_samples(encoder: Any, encoding: Encoding, *parts: list[str]) -> Parts:
-        def rows(texts: list[str]) -> Tensor:
-            return encoding.checked(torch.as_tensor(encoder.encode(texts)), len(texts), "text")
 
-        with torch.no_grad():
-            training, test = map(rows, parts)
-        return training, test
+def _encode_splits(encoder: Any, encoding: Encoding, splits: list[list[str]]) -> Parts:
+    """Encode the training and the test texts, on a worker if there is one."""
+
+    def encode(texts: list[str]) -> Tensor:
+        embeddings = encode_on_worker([partial(_encode_texts, None, encoding, texts)])
+        return _encode_texts(encoder, encoding, texts) if embeddings is None else embeddings
+
+    training, test = map(encode, splits)
+    return training, test
+
+
+@torch.no_grad()
+def _encode_texts(encoder: Any, encoding: Encoding, texts: list[str]) -> Tensor:
+    """Return the embeddings [s, d] on the host. Without an `encoder`, this builds one, as a worker must."""
+    if encoder is None:
+        encoder = build_component("text_encoder", encoding.key, encoding.name, encoding.parameters)
+    return encoding.checked(torch.as_tensor(encoder.encode(texts)).cpu(), len(texts), "text")
 
 
 def _note_truncation(texts: list[str], limit: int, file: str) -> Iterator[str]:

@@ -23,6 +23,7 @@ from fedgen.custom.origin import is_custom, names_custom_code
 from fedgen.custom.tracebacks import DEVICE_ADVICE
 from fedgen.errors import SettingError
 from fedgen.federation.custom_components import custom_parts
+from fedgen.federation.defaults.shift_units import needs_calibration
 from fedgen.federation.model.model_setup import build_model
 from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.setup.client_optimizer import client_optimizer
@@ -58,6 +59,13 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
     if section.name == "gan" and section.params["generator"]:
         keys.append("model.generator")
     return keys + _custom_loss_and_metric_keys(experiment)
+
+
+def has_gpu_trials(experiment: Experiment) -> bool:
+    """Return whether building the federation of a GPU run tries custom code or a prompt, or calibrates shifts."""
+    has_prompt = is_pretrained(experiment.model) and experiment.model.params.get("prompt") is not None
+    has_trials = has_prompt or needs_calibration(experiment) or bool(custom_model_keys(experiment))
+    return experiment.training.on_gpu and has_trials
 
 
 def _custom_loss_and_metric_keys(experiment: Experiment) -> list[str]:

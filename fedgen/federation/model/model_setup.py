@@ -87,6 +87,8 @@ def _without_needless_weights(experiment: Experiment, model: Model) -> Model:
 def _apply_probe(
     experiment: Experiment, model: Model, dataset: Dataset, probe: ProbeResult
 ) -> tuple[Model, FrozenLayers]:
+    if isinstance(model, SavedModel):
+        model = _without_needless_weights(experiment, model)
     if probe.gpu_note:  # the probe lacked a GPU, and may have ended early
         check_module(experiment, model)
     return probe.apply_to(model, experiment.model, dataset)

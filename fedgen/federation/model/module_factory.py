@@ -29,6 +29,7 @@ from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
 from fedgen.models.hub.model import HubModel
 from fedgen.models.hub.peft_adapters import load_factors, load_saved_modules, merge_adapter
 from fedgen.models.hub.pretrained import SavedNetwork, Transformers, reorder_head
+from fedgen.models.hub.prompt_trial import make_for_device
 from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.inspection.last_layer import LastLayer
 from fedgen.models.lora import Lora
@@ -52,7 +53,7 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
         built = make_anywhere(partial(build, targets=dataset.targets))
         rng_after = torch.get_rng_state()
     if not isinstance(built, nn.Module):
-        make = _network_factory(section, built, dataset, mapped)
+        make = partial(make_for_device, _network_factory(section, built, dataset, mapped), experiment.training.device)
         return partial(_with_ordered_head, make, dataset.classes) if experiment.training.compute_loss else make
     check_supported(built)
     if not contains_hugging_face(built):

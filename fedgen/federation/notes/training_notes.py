@@ -79,7 +79,7 @@ def missing_weights_note(federation: Federation) -> str:
 
 def metric_direction_note(federation: Federation) -> str:
     evaluation = federation.custom_evaluation
-    if evaluation is None or not evaluation.names:
+    if evaluation is None or not evaluation.findings.keys:
         return ""
     known_directions = evaluation.evaluator.lower_is_better
     if evaluation.leading in known_directions:  # the metric that chooses the best round

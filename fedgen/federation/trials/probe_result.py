@@ -8,17 +8,29 @@ Only one process probes, and records the findings in its model. `ProbeResult.of`
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
+from fedgen.evaluation.units import Units
 from fedgen.federation.trials.adapted_measures import adapt_measures
 from fedgen.models.changing_buffers import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.frozen_cache import FrozenLayers
+from fedgen.models.hub.prompt_trial import PromptFindings, PromptKey
 from fedgen.models.inspection.last_layer import LastLayer
 from fedgen.models.model import GradientReach, Model
 from fedgen.settings.sections import ModelSection
+
+
+@dataclass(frozen=True)
+class EvaluationFindings:
+    """The keys of the result of `training.evaluate`, the units of these metrics, and whether it read no sample."""
+
+    keys: tuple[str, ...] = ()
+    units: Units = field(default_factory=Units)
+    ignores_loader: bool = False
 
 
 @dataclass(frozen=True)
@@ -40,7 +52,9 @@ class ProbeResult:
         reach: Which parameters the gradient of the loss reaches.
         operations: The floating-point operations of training on one sample, if they were counted.
         gpu_note: A note on what could not be tried for lack of a GPU.
-        evaluation_keys: The keys of the result of `training.evaluate`.
+        evaluation: What `training.evaluate` has shown on the initial model.
+        shift_units: The calibrated units of `model.trained = "shifts"`.
+        prompts: What the trials of `model.prompt` have found for GPU runs.
         model_has_run: Whether the model could be tried at all.
     """
 
@@ -59,7 +73,9 @@ class ProbeResult:
     reach: GradientReach = field(default_factory=GradientReach)
     operations: float | None = None
     gpu_note: str = ""
-    evaluation_keys: tuple[str, ...] = ()
+    evaluation: EvaluationFindings = field(default_factory=EvaluationFindings)
+    shift_units: tuple[float, ...] | None = None
+    prompts: Mapping[PromptKey, PromptFindings] = field(default_factory=dict)
     model_has_run: bool = True
 
     @classmethod

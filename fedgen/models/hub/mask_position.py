@@ -13,17 +13,26 @@ from fedgen.models.frozen_cache import override_members
 from fedgen.models.hub.task_modules import select_positions
 
 
-def narrow_to_mask(model: Any) -> str:
-    """Make a part of the last layer return only the state at its `mask_positions` int64[b, 1]. Return its path.
+def narrow_to_mask(model: Any, path: str) -> None:
+    """Make the part with this path return only the state at its `mask_positions` int64[b, 1]."""
+    part = model.get_submodule(path)
+    override_members(part, {"forward": _narrow(type(part).forward)})
 
-    A trial finds the first part after which positions no longer interact (in BERT, the attention), or else the base
-    model.
+
+def path_of(model: nn.Module, part: nn.Module) -> str:
+    return str(next(path for path, each in model.named_modules() if each is part))
+
+
+def find_narrowed_part(model: Any, device: torch.device) -> str:
+    """Return the path of the first part of the last layer after which positions no longer interact.
+
+    In BERT, that is the attention. If a trial on the device finds none, it is the base model.
     """
     base = model.base_model
     lists = (part for part in base.modules() if isinstance(part, nn.ModuleList))
     layers = max(lists, key=len, default=nn.ModuleList())
-    ids = torch.arange(16).view(2, 8) % len(base.get_input_embeddings().weight)
-    mask_positions = torch.tensor([[3], [6]])
+    ids = torch.arange(16, device=device).view(2, 8) % len(base.get_input_embeddings().weight)
+    mask_positions = torch.tensor([[3], [6]], device=device)
 
     def states(part: nn.Module | None) -> Tensor | None:
         """[2, 1, h]: at the mask positions."""
@@ -35,13 +44,14 @@ def narrow_to_mask(model: Any) -> str:
             return None
 
     of_whole = states(None)
-    for part in [*(layers[-1].children() if len(layers) else ()), base]:
-        kind = type(part)
-        override_members(part, {"forward": _narrow(kind.forward)})
-        if part is base or _alike(states(part), of_whole):
-            return str(next(path for path, each in model.named_modules() if each is part))
+    for part in layers[-1].children() if len(layers) else ():
+        kind, path = type(part), path_of(model, part)
+        narrow_to_mask(model, path)
+        is_exact = _alike(states(part), of_whole)
         part.__class__ = kind
-    raise AssertionError("the whole model always gives the states at the mask positions")
+        if is_exact:
+            return path
+    return path_of(model, base)
 
 
 @contextmanager

@@ -54,7 +54,8 @@ class HubModel(SavedNetwork):
     each_token: ClassVar[bool] = True
 
     def map_weights(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
-        folder = str(HubSnapshot.of(self.pretrained, self.revision, weights=self.prompt is not None).folder)
+        snapshot = HubSnapshot.of(self.pretrained, self.revision, weights=self.prompt is not None)
+        folder = str(snapshot.folder)
         if self.targets.kind == "custom":
             return model_for_custom_samples(folder, self.targets, use_safetensors=True)
         if len(input_shape) == 3:
@@ -65,7 +66,7 @@ class HubModel(SavedNetwork):
         if self.prompt is not None:
             if len(input_shape) != 1:
                 raise SettingError("model.prompt takes one text per sample; leave it or data.dataset.text_pair out")
-            return load_prompted_model(folder, named, self.targets, self.prompt, self.words, input_shape[0])
+            return load_prompted_model(snapshot, named, self.targets, self.prompt, self.words, input_shape[0])
         return language_model(folder, named, self.targets, input_shape, outputs, self.keep_head, use_safetensors=True)
 
 

@@ -10,11 +10,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.contracts.targets import Targets
-from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS
+from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS, HubSnapshot
 from fedgen.data.language.texts import padding_mask
 from fedgen.errors import SettingError
-from fedgen.models.hub.mask_position import looking_at, narrow_to_mask
+from fedgen.models.hub.mask_position import find_narrowed_part, looking_at, narrow_to_mask, path_of
 from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
+from fedgen.models.hub.prompt_trial import PromptFindings, find_once
 
 TEXT, GAP = "{text}", "{gap}"
 
@@ -28,9 +29,6 @@ WORDS = 64
 
 CERTAINTY = 0.3
 """The factor on the pretrained scores: a model is more confident about words than it is right about classes."""
-
-MEASURED: dict[tuple[str, str], tuple[Tensor, Tensor]] = {}
-"""(folder of a model, prompt) -> what `Prompted.measured` gave in this process."""
 
 
 class LabelWords(nn.Module):
@@ -72,7 +70,7 @@ class Prompted(nn.Module):
 
     A text begins with `first` special tokens and may finish with `end`. `before` and `after` are the prompt's tokens
     around it, with the mask at position `gap` of `after`. The class `loader` of transformers has read the model from
-    the folder `home`.
+    the folder `home`. `last` is the path of the part that computes only the mask position.
     """
 
     before: Tensor
@@ -94,7 +92,7 @@ class Prompted(nn.Module):
         self.model = model
         self.home = home
         self.loader = loader
-        self.last = narrow_to_mask(model)
+        self.last = ""
         self.first = first
         self.padding = padding
         self.end = padding if end is None else end
@@ -121,20 +119,28 @@ class Prompted(nn.Module):
         with looking_at(self.model.get_submodule(self.last), mask_positions):
             return self.model(input_ids=tokens, attention_mask=mask).logits[:, 0]  # type: ignore[no-any-return]
 
-    def measured(self, texts: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
-        """Return the mean and standard deviation [h] of the mask position's states for these tokenised texts."""
+    def find(self, texts: Sequence[Sequence[int]], device: torch.device) -> PromptFindings:
+        """Narrow the model, and measure the mask position's states for these tokenised texts, on the device."""
+        self.narrow(find_narrowed_part(self.model, device))
         words = self.model.get_output_embeddings()
         states: list[Tensor] = []
         handle = words.register_forward_pre_hook(lambda layer, inputs: states.append(inputs[0].flatten(0, -2).float()))
         rows = [torch.tensor(text) for text in texts]
         with torch.no_grad():
-            self.eval()(nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=self.padding))
+            self.eval()(nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=self.padding).to(device))
         handle.remove()
-        return states[0].mean(0), states[0].std(0) + 1e-3 * states[0].std()
+        deviation = states[0].std(0) + 1e-3 * states[0].std()
+        return PromptFindings(self.last, tuple(states[0].mean(0).tolist()), tuple(deviation.tolist()))
+
+    def narrow(self, path: str) -> None:
+        """Let the part with this path compute only the mask position, unless a part does so already."""
+        if not self.last:
+            self.last = path
+            narrow_to_mask(self.model, path)
 
 
 def load_prompted_model(
-    folder: str, named: str, targets: Targets, prompt: str, words: Sequence[str], length: int
+    snapshot: HubSnapshot, named: str, targets: Targets, prompt: str, words: Sequence[str], length: int
 ) -> Prompted:
     """Load a model with this prompt and a label word for each class. `named` is the setting, for errors."""
     if targets.kind != "classes":
@@ -147,6 +153,7 @@ def load_prompted_model(
         raise SettingError(
             f"model.words: {len(words)} words for the classes {classes}; give one for each, in this order"
         )
+    folder = str(snapshot.folder)
     tokenizer = from_folder("AutoTokenizer", folder)
     mask = tokenizer.mask_token
     loader = causal_loader(from_folder("AutoConfig", folder)) if mask is None else "AutoModelForMaskedLM"
@@ -182,9 +189,14 @@ def load_prompted_model(
     plain = tokens("a")
     first = tokenizer("a")["input_ids"].index(plain[0])
     module = Prompted(model, folder, loader, filler(tokenizer), first, end, tokens(before), row, gap)
-    if (folder, prompt) not in MEASURED:
-        MEASURED[folder, prompt] = module.measured([tokenizer(word)["input_ids"] for word in _common_words(tokenizer)])
-    label_words.mean, label_words.deviation = (each.clone() for each in MEASURED[folder, prompt])
+
+    def run_trial(device: torch.device) -> PromptFindings:
+        return module.find([tokenizer(word)["input_ids"] for word in _common_words(tokenizer)], device)
+
+    findings = find_once(snapshot.revision, prompt, module, run_trial)
+    module.narrow(findings.last if findings else path_of(model, model.base_model))
+    if findings:
+        label_words.mean, label_words.deviation = torch.tensor(findings.mean), torch.tensor(findings.deviation)
     return module
 
 

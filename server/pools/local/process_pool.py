@@ -50,7 +50,7 @@ from fedgen.server.pools.pool import (
 from fedgen.server.pools.system_limits import limit_reached
 from fedgen.server.pools.verification.comparison import Verification, WorkerDiffers, code_to_verify, trial_on_worker
 from fedgen.server.pools.verification.verdicts import verify_once
-from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, SHARED_DATA_BYTES, MapJob, setup_of
+from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, SHARED_DATA_BYTES, MapJob, setup_of, with_shipped_data
 
 APART = 1 << 16
 """The size in bytes from which a tensor that all blocks share is kept in shared memory for the next call."""
@@ -225,7 +225,7 @@ class ProcessPool:
                 return setup, SharedMessage.of((federation.data, federation.client_split))
             except (pickle.PicklingError, AttributeError, TypeError):  # then each reads a custom data set itself
                 raise_if_bug()
-        return setup, None
+        return with_shipped_data(setup, federation, local=True), None
 
     def _start(self, workers: int) -> None:
         """Start workers until there are so many, or until the system allows no more."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -76,14 +76,16 @@ class RayWorker(Worker, BroadcastReceiver):
             gc.collect()  # its model is in reference cycles
         return str(ray.get_runtime_context().get_node_id())
 
-    def load(self, setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
+    def load(self, setup: WorkerSetup, objects: Mapping[str, bytes]) -> tuple[Loaded, ClientSplit]:
         """Load the data for all workers of this node, which map it from the object store."""
         with RECORDER.recording():
-            return divided_data(_for_this_job(setup))
+            return divided_data(_for_this_job(setup, objects))
 
-    def greet(self, setup: WorkerSetup, shared_data: Sequence[Ref] = (), spare_cores: int = 0) -> WorkerStartup:
+    def greet(
+        self, setup: WorkerSetup, objects: Mapping[str, bytes], shared_data: Sequence[Ref] = (), spare_cores: int = 0
+    ) -> WorkerStartup:
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
-        setup = replace(_for_this_job(setup), spare_cores=spare_cores)
+        setup = replace(_for_this_job(setup, objects), spare_cores=spare_cores)
         for handle in shared_data:
             with RECORDER.recording(), suppress_unless_bug():  # then it reads the data itself, or says why it cannot
                 setup.install()
@@ -196,9 +198,9 @@ class RayWorker(Worker, BroadcastReceiver):
         return self._rank.leave() if self._rank else RankFailure()
 
 
-def _for_this_job(setup: WorkerSetup) -> WorkerSetup:
-    """Keep the data of the setup's run or study, and the environment variables of the user's own `runtime_env`."""
-    project = setup.project
+def _for_this_job(setup: WorkerSetup, objects: Mapping[str, bytes]) -> WorkerSetup:
+    """Add the pickled objects. Keep the data of the setup's run or study, and the user's own `runtime_env`."""
+    project = replace(setup.project, objects=objects)
     keep_data_for(project.id)
     own = ray.get_runtime_context().runtime_env.get("env_vars") or {}
     environment = {name: value for name, value in project.environment.items() if name not in own}

@@ -36,6 +36,7 @@ from fedgen.server.pools.verification.comparison import Verification, code_to_ve
 from fedgen.server.pools.verification.verdicts import verify_once
 from fedgen.server.pools.worker_output import show_output
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, MapJob
+from fedgen.settings.experiment import Experiment
 
 POLL_S = 0.25
 """The longest wait for Ray before an interrupt is checked again."""
@@ -52,7 +53,8 @@ class RayPool(RaySupervisor):
 
     With `workers = "auto"` it has one per CPU core, or `workers_per_gpu` per GPU, also as nodes come and go. A worker
     that has a block and does not compute for `runtime.block_timeout_s` is given up. A lost worker is replaced as soon
-    as the cluster has a free CPU, while the others continue.
+    as the cluster has a free CPU, while the others continue. Given only an experiment, the workers prepare its run, and
+    build no federation (`server/run/trial_worker.py`).
 
     The base class keeps the workers alive, with one `WorkerSlot` for each in `_slots`. This class gives them work:
     `map` repeats `_step`, which sends waiting items to free workers and receives their results.
@@ -62,38 +64,38 @@ class RayPool(RaySupervisor):
 
     def __init__(
         self,
-        federation: Federation,
+        source: Federation | Experiment,
         workers: int | Literal["auto"],
         interrupt: Interrupt,
         search_path: tuple[str, ...] = (),
         on_event: OnEvent = lambda event, reason, **details: None,
         usage: Usage | None = None,
-        is_trial: bool = False,
     ) -> None:
-        super().__init__(federation, workers, interrupt, on_event)
+        federation = source if isinstance(source, Federation) else None
+        experiment = source.experiment if isinstance(source, Federation) else source
+        super().__init__(experiment, workers, interrupt, on_event)
         self._usage = usage or Usage()
-        self._is_trial = is_trial
         self._broadcasts = Broadcasts(self._ray)
         self._wave = list[Readers]()  # of the results since the last request to prefetch
         try:
-            self._prepare(federation, search_path)
-            if not is_trial and (code := code_to_verify(federation.experiment)):
+            self._prepare(experiment, federation, search_path)
+            if federation is not None and (code := code_to_verify(experiment)):
                 verify = partial(self._start_and_verify, federation, workers)
                 free_resources = partial(end_idle_workers, self._ray)  # the run that verifies may need them
                 self._note_once(verify_once(f"ray {code}", verify, interrupt, on_wait=free_resources))
             if not self._slots:
-                self._start_all(federation, workers)
+                self._start_all(experiment, workers)
         except BaseException:
             self.close()
             raise
 
     def _start_and_verify(self, federation: Federation, workers: int | Literal["auto"]) -> str:
         verification = Verification(federation, self._interrupt)
-        self._start_all(federation, workers)
+        self._start_all(federation.experiment, workers)
         return verification.compare(trial_on_worker(self.map), self._setup.project)
 
-    def _start_all(self, federation: Federation, workers: int | Literal["auto"]) -> None:
-        if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
+    def _start_all(self, experiment: Experiment, workers: int | Literal["auto"]) -> None:
+        if self._per_gpu and experiment.runtime.workers_per_gpu == "auto":
             self._share_gpus()
         fills_the_room = self._grows or (self._per_gpu and workers == "auto")
         self._start(max(1, self._places()) if fills_the_room else self._local_workers)

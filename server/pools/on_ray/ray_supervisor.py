@@ -48,7 +48,8 @@ from fedgen.server.pools.pool import (
 )
 from fedgen.server.pools.project.notes import lost_files_warning, sending_notes
 from fedgen.server.pools.worker_output import Warned, show_output
-from fedgen.server.pools.worker_records import DEATHS, SHARED_DATA_BYTES, MapJob, setup_of
+from fedgen.server.pools.worker_records import DEATHS, SHARED_DATA_BYTES, MapJob, can_ship, setup_of, with_shipped_data
+from fedgen.settings.experiment import Experiment
 
 
 @dataclass(eq=False)
@@ -125,24 +126,25 @@ IDLE = 0.05
 class RaySupervisor:
     """The connection to Ray and the workers on it. `RayPool` adds the dispatch of blocks."""
 
-    _is_trial = False  # whether the workers that were kept from an earlier run wait for this run's rounds
+    can_ship_data = False
+    """Whether `runtime.data = "ship"` would help a node that lacks the data."""
 
     def __init__(
-        self, federation: Federation, workers: int | Literal["auto"], interrupt: Interrupt, on_event: OnEvent
+        self, experiment: Experiment, workers: int | Literal["auto"], interrupt: Interrupt, on_event: OnEvent
     ) -> None:
-        runtime = federation.experiment.runtime
+        runtime = experiment.runtime
         self._on_event, self._interrupt = on_event, interrupt
         self._notes: set[str] = set()
         self._lost_files: set[str] = set()
         self._warnings: set[Warned] = set()
         self._block_timeout_s = runtime.block_timeout_s
         self._worker_timeout_s = WORKER_TIMEOUT_S if runtime.worker_timeout_s == "auto" else runtime.worker_timeout_s
-        on_gpu = federation.experiment.training.on_gpu
-        self._per_gpu = workers_per_gpu(federation.experiment)
+        on_gpu = experiment.training.on_gpu
+        self._per_gpu = workers_per_gpu(experiment)
         # Tasks that wait while they hold resources could block each other for ever.
         self._may_queue = runtime.worker_timeout_s == "auto" and task_resources(on_gpu) is None
         self._report_wait_at = inf
-        gpu = chosen_gpu(federation.experiment.training.device)
+        gpu = chosen_gpu(experiment.training.device)
         if workers != "auto":
             self._local_workers = workers
         elif on_gpu:
@@ -166,9 +168,8 @@ class RaySupervisor:
         self._last_answer_at = monotonic()
         self._faults: list[str] = []  # why nodes are avoided
 
-    def _prepare(self, federation: Federation, search_path: tuple[str, ...]) -> None:
+    def _prepare(self, experiment: Experiment, federation: Federation | None, search_path: tuple[str, ...]) -> None:
         """Determine the resources and the setup of workers. The caller closes the connection if this raises."""
-        experiment = federation.experiment
         if self._connection.note:
             self._on_event("joined", self._connection.note)
         is_local = self._connection.own
@@ -180,16 +181,26 @@ class RaySupervisor:
                 'training.device = "cuda", and limit those of a node with CUDA_VISIBLE_DEVICES when you start it'
             )
         self._room = WorkerPlaces.of(self._ray, experiment, is_local)
-        self._threads, self._reads = experiment.training.threads, bool(sources_of(federation))
+        self._threads = experiment.training.threads
+        self._reads = federation is not None and bool(sources_of(federation))
         if self._reads and (readers := experiment.runtime.loader_workers) != "auto":
             self._room = self._room.with_readers(readers, None if self._grows else self._local_workers)
-        self._machines = Machines(introduction(federation), self._on_event)  # the setup includes this hash of the data
-        self._setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)
+        # The setup includes the hash of the data, which the introduction measures.
+        self._machines = Machines({} if federation is None else introduction(federation), self._on_event)
+        if federation is None:
+            setup = replace(setup_of(experiment, search_path, is_local), is_trial=True)
+            self._shares_data = False
+        else:
+            setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)
+            setup = with_shipped_data(setup, federation, is_local)
+            is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
+            self._shares_data = is_large and setup.data is None
+            self.can_ship_data = setup.data is None and can_ship(federation.data)
+        # Only the object store keeps the pickled objects, which may have the size of a model.
+        self._sent_objects = self._ray.put(setup.project.objects)
+        self._setup = replace(setup, project=replace(setup.project, objects={}))
         for note in sending_notes(self._setup.project):
             self._note_once(note)
-        as_shipped = self._setup.data is not None and experiment.data.feature_skew.name == "none"
-        is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
-        self._shares_data = is_large and not as_shipped
 
     def _note_once(self, note: str) -> None:
         if note and note not in self._notes:
@@ -207,7 +218,7 @@ class RaySupervisor:
         self._actor = self._ray.remote(**limits)(RayWorker)
         self._sent_setup = self._ray.put(self._setup)
         self._slots = [self._start_worker() for _ in range(workers)]
-        end_idle_workers(self._ray, but=self._room.taken if self._is_trial else None)
+        end_idle_workers(self._ray, but=self._room.taken if self._setup.is_trial else None)
 
     def _expect_workers(self, workers: int) -> None:
         """Start workers. Only another number than this is reported, and the time limit for an answer begins."""
@@ -282,10 +293,10 @@ class RaySupervisor:
     def _send_setup(self, slot: WorkerSlot) -> None:
         slot.since = monotonic()
         if self._shares_data and slot.node not in self._data_of_nodes:
-            self._data_of_nodes[slot.node] = slot.actor.load.remote(self._sent_setup)
+            self._data_of_nodes[slot.node] = slot.actor.load.remote(self._sent_setup, self._sent_objects)
         data = [self._data_of_nodes[slot.node]] if self._shares_data else []
         cores = self._room.cores_of_worker(slot.node, len(self._slots)) if self._reads else 0
-        slot.startup = slot.actor.greet.remote(self._sent_setup, data, cores - self._threads)
+        slot.startup = slot.actor.greet.remote(self._sent_setup, self._sent_objects, data, cores - self._threads)
 
     def _handle_fault(self, slot: WorkerSlot, fault: MachineFault) -> None:
         """Avoid the node of a worker that lacks something, unless that is a file which this machine lacks too."""
@@ -298,7 +309,7 @@ class RaySupervisor:
         """Move the blocks and workers of a node to the others. Raises FedgenError if there are none."""
         if self._connection.own:
             raise FedgenError(fault)
-        fault = self._setup.project.explain(fault)
+        fault = self._setup.project.explain(fault, self.can_ship_data)
         self._faults.append(fault)
         self._room = replace(self._room, avoided=self._room.avoided | {node})
         if not self._room.places(0):
@@ -503,6 +514,7 @@ class RaySupervisor:
     def close(self) -> None:
         """End the workers, and the connection to Ray if it was made for runs."""
         self._data_of_nodes.clear()
+        self._sent_objects = None
         if self._ray.is_initialized():
             self.note_lost_files()
             for slot in self._slots:

@@ -19,6 +19,7 @@ from fedgen.server.pools.on_ray.ray_broadcast import Ref
 from fedgen.server.pools.on_ray.ray_cluster import RayConnection
 from fedgen.server.pools.pool import SHARE, WorkLost, default_workers
 from fedgen.server.pools.worker_output import Output
+from fedgen.server.pools.worker_records import OTHER_DATA
 from fedgen.settings.experiment import Experiment
 
 
@@ -222,10 +223,7 @@ class Machines:
             self._here["GPU"] = self._here.get("GPU") or there["GPU"]
         differing = {key for key, value in self._here.items() if there[key] != value}
         if "data" in differing:
-            return (
-                f"{where} has different data than this machine (its hash differs); set runtime.data_dir to a folder "
-                "with the same files on every machine, or runtime.data = 'ship'"
-            )
+            return f"{where} {OTHER_DATA}"
         if differing - {"GPU"} == {"frozen weights"}:  # another processor may round random weights otherwise
             return (
                 f"model.name has other frozen weights on {where} than on this machine; if your code loads them, put "

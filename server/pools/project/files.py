@@ -85,7 +85,7 @@ class FileSelection:
         """Add the configuration files that are named themselves, and return their words."""
         words = Mentions()
         for folder in layout.code_folders:
-            named = named_files_below(folder, mentions, self._is_excluded)
+            named = named_files_below(folder, mentions, self.is_excluded)
             for path in (path for path in named if path.suffix in CONFIGURATION):
                 if os.path.isfile(path) and _size([path]) <= MAX_LIST_BYTES:
                     self._add([path], has_limit=True)
@@ -95,9 +95,9 @@ class FileSelection:
     def add_project(self, layout: ProjectLayout, mentions: Mentions) -> None:
         """Add the code of the root, and the files that are named. These, and modules that are named, may name more."""
         tops = [top for top in dict.fromkeys([*layout.import_folders, layout.root]) if not is_general_folder(top)]
-        code = [path for top in tops for path in top.glob("*.py") if not self._is_excluded(path)]
+        code = [path for top in tops for path in top.glob("*.py") if not self.is_excluded(path)]
         if layout.root in tops:
-            code += _code_below(layout.root, lambda path: self._is_excluded(path) or _is_library_folder(path))
+            code += _code_below(layout.root, lambda path: self.is_excluded(path) or _is_library_folder(path))
         folders = set(layout.code_folders)
         read: set[Path] = set()
         while True:
@@ -126,10 +126,10 @@ class FileSelection:
         entries: list[Path] = []
         for folder in sorted(folders):
             if is_general_folder(folder):
-                entries += named_files_below(folder, mentions, self._is_excluded)
+                entries += named_files_below(folder, mentions, self.is_excluded)
             else:
                 named = filter(mentions.names, entries_of(folder))
-                entries += [entry for entry in named if entry not in folders and not self._is_excluded(entry)]
+                entries += [entry for entry in named if entry not in folders and not self.is_excluded(entry)]
         groups = {entry: self._small_tree(entry) for entry in entries}
         for entry in sorted(groups, key=lambda entry: (entry.is_dir(), _size(groups[entry] or ()))):
             paths = groups[entry]
@@ -155,7 +155,7 @@ class FileSelection:
                 self.links[entry] = entry.resolve()
             if os.path.isdir(entry) and (is_named or not entry.name.startswith(".")):
                 self.output_folders += _output_folders_in(entry, mentions)
-            if entry not in sent and not self._is_excluded(entry):
+            if entry not in sent and not self.is_excluded(entry):
                 self.left_out[entry] = "it is neither code nor configuration" if is_named else UNNAMED
 
     def add_requested(self, roots: Iterable[Path]) -> None:
@@ -183,7 +183,7 @@ class FileSelection:
         paths, size, waiting = [], 0, [top]
         for count, path in enumerate(waiting):
             if path.is_dir():
-                waiting += [entry for entry in entries_of(path) if not self._is_excluded(entry)]
+                waiting += [entry for entry in entries_of(path) if not self.is_excluded(entry)]
             elif path.is_file() and path not in self.files:
                 paths.append(path)
                 size += _size([path])
@@ -191,7 +191,7 @@ class FileSelection:
                 return None
         return paths
 
-    def _is_excluded(self, path: Path) -> bool:
+    def is_excluded(self, path: Path) -> bool:
         """Return whether a file or folder is no part of the project, and record the reason if a user may miss it."""
         if path in self.files:
             return False

@@ -27,6 +27,7 @@ from fedgen.errors import SettingError
 from fedgen.machine.device import gpus
 from fedgen.network.topology.graph_file import KEY as GRAPH
 from fedgen.server.pools.project import credentials
+from fedgen.server.pools.project.data_files import with_data_files, with_model_files
 from fedgen.server.pools.project.environment import read_variables
 from fedgen.server.pools.project.files import FileSelection
 from fedgen.server.pools.project.layout import ProjectLayout
@@ -88,8 +89,10 @@ def snapshot_for(
     take = _OF_RUN.get() or partial(take_snapshot, [experiment], search_path, is_remote)
     snapshot = for_experiment(take(), experiment)
     main = own_sources.by_value(own_sources.named_in_main(experiment))
-    snapshot = replace(snapshot, main=main, objects=pickle_objects([experiment], known))
-    return _for_nodes(snapshot, experiment.runtime.send) if is_remote else snapshot
+    snapshot = replace(snapshot, main=main, objects=pickle_objects([experiment], known, is_remote))
+    if not is_remote:
+        return snapshot
+    return _for_nodes(with_model_files(with_data_files(snapshot, experiment), experiment), experiment.runtime.send)
 
 
 def for_experiment(snapshot: ProjectSnapshot, experiment: Experiment) -> ProjectSnapshot:

@@ -16,6 +16,7 @@ from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
+from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
 from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import flatten_memories
@@ -48,6 +49,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         metrics=record.metrics,
         common=federation.common_state,
         training=federation.real_indices,
+        on_gpu=partial(call_on_worker_gpu, session) if federation.only_workers_have_gpus else None,
     )
 
     def report_problem(reason: str) -> None:

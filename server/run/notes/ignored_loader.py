@@ -19,7 +19,7 @@ def ignored_loader_note(federation: Federation, folder: Path) -> str:
     A function may choose its own samples by its context, but it cannot know those with an attack's trigger.
     """
     custom = federation.custom_evaluation
-    if custom is None or not custom.ignores_loader:
+    if custom is None or not custom.findings.ignores_loader:
         return ""
     history = [numbers(record.metrics) for record in read_rounds(folder) if record.evaluated]
     other_sets = [

@@ -58,6 +58,7 @@ from fedgen.server.run.resuming.code_changes import (
     compare_samples,
     without_unstable,
 )
+from fedgen.server.run.resuming.embedded_samples import EMBEDDED, embedding_record, embeds_same_samples
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
 from fedgen.server.run.resuming.stored_head import with_head_as_begun
 from fedgen.server.store import file_names, old_formats
@@ -370,12 +371,14 @@ class Recorded:
         return bool(dataset.sha256 != self.environment["data"]["sha256"])
 
     def _is_encoded_again(self, federation: Federation) -> bool:
-        """Return whether the data are as many embeddings as before, but from a device that rounds differently."""
-        data, device = self.environment["data"], federation.experiment.training.device
-        is_encoded = federation.experiment.data.is_encoded
-        sizes = {"training": len(federation.training_indices), "test": len(federation.dataset.test_y)}
+        """Return whether the data are embeddings of the same samples, but from a device that rounds differently."""
+        data, experiment = self.environment["data"], federation.experiment
+        device = experiment.training.device
         has_moved = self.environment.get("device", "cpu") != (gpu_model(device) or device)
-        return is_encoded and has_moved and all(data.get(name) == size for name, size in sizes.items())
+        sizes = {"training": len(federation.training_indices), "test": len(federation.dataset.test_y)}
+        if has_moved and EMBEDDED not in data:  # all that an earlier version has recorded
+            return experiment.data.is_encoded and all(data.get(name) == size for name, size in sizes.items())
+        return embeds_same_samples(data, experiment, federation.dataset, has_moved)
 
     def check(self, federation: Federation) -> None:
         """Raise SettingError if data, pretrained weights or graph have changed since the run began."""
@@ -479,6 +482,7 @@ def describe_environment(
             "dataset": dataset.name,
             "sha256": dataset.sha256,
             **all_samples_record(dataset),
+            **embedding_record(dataset),
             "training": len(federation.training_indices),
             "validation": len(federation.validation_indices),
             "test": len(dataset.test_y),

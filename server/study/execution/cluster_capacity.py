@@ -13,14 +13,14 @@ from typing import Any
 
 from fedgen.federation import Federation
 from fedgen.federation.defaults.resolve_auto import resolve_device
-from fedgen.federation.model.gpu_trial import custom_model_keys
-from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.linux import available_bytes
 from fedgen.server.memory_plan.cluster_plan import needs_of
+from fedgen.server.memory_plan.object_copies import ObjectCopies
 from fedgen.server.memory_plan.round_memory import kept_rows
 from fedgen.server.pools.on_ray.ray_cluster import connect
 from fedgen.server.pools.on_ray.ray_workers import WorkerPlaces, disconnect, workers_per_gpu
 from fedgen.server.pools.pool import Node
+from fedgen.server.run.coordinator import preparing_on_worker, untried_federation
 from fedgen.server.run.loop_choice import loop_of
 from fedgen.settings.experiment import Experiment
 
@@ -163,15 +163,16 @@ def _spread_workers(workers: int, nodes: list[Node]) -> list[Node]:
 def _bytes_of_run(experiment: Experiment, nodes: list[Node]) -> tuple[int, int]:
     """Estimate the memory of a run's coordinator, and what the run takes on these nodes together."""
     workers = sum(node.workers for node in nodes)
-    # Only sizes are needed, so skip the trial forward pass of a custom model, which may need a GPU.
-    probe = ProbeResult.without_trial(note="") if custom_model_keys(experiment) else None
-    federation = Federation(experiment, probe=probe, on_host=True)
+    with preparing_on_worker(experiment):  # the runs then find any embeddings in the cache
+        federation = untried_federation(experiment)
     if federation.method_traits.own_server:  # a Flower app, whose data and model are unknown
         return PROCESS_BYTES, workers * PROCESS_BYTES
     state = loop_of(experiment).initial_handles(federation)  # the coordinator's tensors by name
     state_bytes = sum(tensor.nbytes for tensor in state.values())
     client_bytes = _client_bytes(federation, experiment.data.clients)
     on_head = PROCESS_BYTES + federation.data.dataset_bytes + STATE_COPIES * state_bytes + client_bytes
+    copies = ObjectCopies.of(federation)
+    on_head += copies.per_process + copies.size  # the head's object store has the pickle, too
 
     first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
     needs = needs_of(federation, state, first_round, nodes)

@@ -19,9 +19,12 @@ from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
 from fedgen.network.topology.round_graphs import network_of
+from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
+from fedgen.server.run.resuming.embedded_samples import embeds_same_samples
 from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
+from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.corrections import dataset_as_begun
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index, StoredRun
@@ -63,8 +66,7 @@ class DataCheck:
         experiment = _stored_experiment_reading_as(planned, stored)
         if model := changed_pretrained_model(stored.environment, experiment):
             return f"the weights of {model!r} have changed since {self._since}"
-        dataset = _load_samples(experiment, stored.folder)
-        changes = compare_samples(stored.environment["data"], dataset)
+        dataset, changes = _compare_samples(experiment, planned, stored)
         self.unknown |= changes.unknown
         if not changes.changed:
             return _describe_other_order(experiment, dataset, stored.folder)
@@ -89,9 +91,18 @@ class DataCheck:
 
 def has_same_samples(planned: Experiment, stored: StoredRun) -> bool | None:
     """Return whether a run's data set now has the samples that it recorded; None if it recorded too few of them."""
-    dataset = _load_samples(_stored_experiment_reading_as(planned, stored), stored.folder)
-    changes = compare_samples(stored.environment["data"], dataset)
+    _, changes = _compare_samples(_stored_experiment_reading_as(planned, stored), planned, stored)
     return None if changes.unknown else not changes.changed
+
+
+def _compare_samples(experiment: Experiment, planned: Experiment, stored: StoredRun) -> tuple[Dataset, CodeChanges]:
+    """Load the samples of a stored run's experiment, with the workers of the planned one, and compare them."""
+    with preparing_on_worker(experiment.model_copy(update={"runtime": planned.runtime})):
+        dataset = _load_samples(experiment, stored.folder)
+    changes = compare_samples(stored.environment["data"], dataset)
+    if changes.changed and embeds_same_samples(stored.environment["data"], experiment, dataset):
+        return dataset, CodeChanges()
+    return dataset, changes
 
 
 def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path) -> str:

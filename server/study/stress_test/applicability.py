@@ -22,6 +22,7 @@ from fedgen.federation.data.custom_poisoning import prepare_poisoning
 from fedgen.federation.notes.attack_probe import undeclared_omniscience
 from fedgen.federation.target_checks import check_targets
 from fedgen.machine.process import restoring_torch_settings
+from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.study.stress_test.attacks import is_backdoor, needs_own_baseline
 from fedgen.server.study.stress_test.flower_app import CohortSchedule
 from fedgen.settings.conflicts import check_combinations
@@ -32,7 +33,7 @@ def inapplicable_attacks(
     experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None
 ) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
-    with restoring_torch_settings(), without_loading_large_models():
+    with restoring_torch_settings(), without_loading_large_models(), preparing_on_worker(experiment):
         federation = Federation(with_values(experiment, byzantine={"attack": "none"}), on_host=True)
     reasons = {}
     for name, table in tables.items():

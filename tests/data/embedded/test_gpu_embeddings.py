@@ -14,7 +14,7 @@ from tracer import Tracer
 from fedgen.data.embedded.encoder_device import encoding_for
 from fedgen.federation.samples import load_dataset
 from fedgen.models.hub.sentences import HubTextEncoder
-from fedgen.server.pools.worker_records import setup_of
+from fedgen.server.pools.worker_records import is_shipped
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 
@@ -41,8 +41,8 @@ def test_an_encoder_runs_on_the_gpu_and_a_cpu_run_does_not_read_its_file(
 
 def test_a_head_without_a_gpu_encodes_and_sends_its_embeddings(encoded: Callable[[str], Experiment]) -> None:
     with PretendedGpu(count=0):
-        assert setup_of(encoded("cuda"), (), local=False).data is not None
-    assert setup_of(encoded("cpu"), (), local=False).data is None
+        assert is_shipped(encoded("cuda"), load_dataset(encoded("cuda")), local=False)
+    assert not is_shipped(encoded("cpu"), load_dataset(encoded("cpu")), local=False)
 
 
 @pytest.mark.transformers

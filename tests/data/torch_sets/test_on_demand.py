@@ -25,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.federation.samples import load_dataset
 from fedgen.lazy_samples import is_random, reads_on_demand
-from fedgen.server.pools.worker_records import setup_of
+from fedgen.server.pools.worker_records import is_shipped
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 from fedgen.training.fit import ClientDataset
@@ -172,8 +172,9 @@ def test_embeddings_of_random_samples_have_their_classes_joined_by_name(tiny: Ti
 
 
 def test_data_that_are_read_on_demand_cannot_be_shipped(tiny: Tiny) -> None:
+    experiment = experiment_of(tiny, "torch", runtime={"backend": "ray", "data": "ship"})
     with pytest.raises(SettingError, match="read on demand"):
-        setup_of(experiment_of(tiny, "torch", runtime={"backend": "ray", "data": "ship"}), (), local=False)
+        is_shipped(experiment, load_dataset(experiment), local=False)
 
 
 class Slotted:

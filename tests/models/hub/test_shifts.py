@@ -145,7 +145,7 @@ def test_the_calibrated_module_is_freed_before_the_run_loads_its_own(folder, mon
     monkeypatch.setattr(shift_units, "calibrate_units", calibrate)
     gc.disable()  # layers with shifts are in reference cycles
     try:
-        shift_units.with_shift_units(uncalibrated, federation.dataset, on_host=True)
+        shift_units.with_shift_units(uncalibrated, federation.dataset, probe=None, on_host=True)
     finally:
         survivors = [weight for weight in weights if weight() is not None]
         gc.enable()

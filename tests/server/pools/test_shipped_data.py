@@ -16,10 +16,14 @@ from fedgen.federation import Federation
 from fedgen.server.pools import worker_records as setup
 
 
+def setup_with_data(experiment: Experiment, local: bool) -> WorkerSetup:
+    return setup.with_shipped_data(setup.setup_of(experiment, (), local), Federation(experiment), local)
+
+
 def test_a_worker_trains_on_what_it_is_sent(
     tiny: Callable[..., Experiment], federation: Federation, fingerprint: Callable[[Any], str]
 ) -> None:
-    sent: WorkerSetup = pickle.loads(pickle.dumps(setup.setup_of(tiny(runtime={"data": "ship"}), (), local=False)))
+    sent: WorkerSetup = pickle.loads(pickle.dumps(setup_with_data(tiny(runtime={"data": "ship"}), local=False)))
     worker = Worker()
     startup = worker.start(sent)
     assert not startup.failure
@@ -35,8 +39,8 @@ def test_large_data_and_data_of_one_machine_are_not_sent(
     tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     experiment = tiny(runtime={"data": "ship"})
-    assert setup.setup_of(experiment, (), local=True).data is None
-    assert setup.setup_of(tiny(), (), local=False).data is None
+    assert setup_with_data(experiment, local=True).data is None
+    assert setup_with_data(tiny(), local=False).data is None
     monkeypatch.setattr(setup, "SHIPPED_BYTES_MOST", 1000)
     with pytest.raises(SettingError, match=r"runtime.data = 'ship'.*'digits'.*data directory"):
-        setup.setup_of(experiment, (), local=False)
+        setup_with_data(experiment, local=False)

@@ -24,7 +24,7 @@ from fedgen import registry
 from fedgen.machine.device import HOST
 from fedgen.server.pools.on_ray import ray_cluster
 from fedgen.server.pools.on_ray.ray_workers import Machines
-from fedgen.server.run.backend import coordinator_of
+from fedgen.server.run.coordinator import coordinator_of
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import resume, run
 from fedgen.settings.experiment import Experiment
