@@ -33,7 +33,7 @@ def save_models(folder: Path) -> Path:
     }
     for name, model in saved.items():
         model.save_pretrained(folder / name)
-        transformers.BertTokenizer(str(folder / "vocab.txt")).save_pretrained(folder / name)
+        transformers.BertTokenizer({piece: n for n, piece in enumerate(PIECES)}).save_pretrained(folder / name)
     _save_gpt(transformers, folder / "gpt")
     vit = transformers.ViTConfig(**{**small, "vocab_size": None}, intermediate_size=8, image_size=12, patch_size=4)
     transformers.ViTForImageClassification(vit).save_pretrained(folder / "vit")

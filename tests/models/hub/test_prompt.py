@@ -35,7 +35,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name, model in saved.items():
         model.save_pretrained(folder / name)
     transformers.BertModel(saved["bert"].config).save_pretrained(folder / "encoder")
-    transformers.BertTokenizer(str(folder / "vocab.txt")).save_pretrained(folder / "encoder")
+    transformers.BertTokenizer.from_pretrained(folder / "bert").save_pretrained(folder / "encoder")
     return folder
 
 
