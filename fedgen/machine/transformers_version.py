@@ -7,7 +7,7 @@ import warnings
 from functools import cache
 from importlib import metadata
 
-LOWEST_VERSION = "5.4"
+LOWEST_VERSION = "5.8"
 """The lower bound of the extras in pyproject.toml."""
 
 UPGRADE = 'pip install --upgrade "fedgen[hub]"'

@@ -125,6 +125,7 @@ def test_a_message_that_the_template_loses_is_restored_or_named(tmp_path: Path) 
 
 @pytest.mark.parametrize("template", [TEMPLATE, TAGGED, TEMPLATE.replace("%}assistant ", "%}assistant w9 ")])
 def test_control_tokens_in_messages_are_read_as_the_tokenizer_says(template: str, tmp_path: Path) -> None:
+    pytest.importorskip("transformers", minversion="5.21")  # which has sanitize_control_tokens
     messages = [{"role": "user", "content": "w0 <x> w2"}, {"role": "assistant", "content": "w1"}]
     assert "read as control tokens" in loaded(tmp_path, template, [{"prompt": "<end>", "completion": "w1"}]).remarks[0]
     write_jsonl(tmp_path / "own.jsonl", [{"messages": messages}])
@@ -139,6 +140,8 @@ def test_control_tokens_in_messages_are_read_as_the_tokenizer_says(template: str
 
 @pytest.mark.parametrize("template", [TEMPLATE, TAGGED, TEMPLATE.replace("%}assistant ", "%}assistant w9 ")])
 def test_exact_match_generates_from_the_generation_prompt(template: str, tmp_path: Path) -> None:
+    if template == TAGGED:  # earlier versions cannot end a mask at a blank that the tokenizer drops
+        pytest.importorskip("transformers", minversion="5.24")
     dataset = loaded(tmp_path, template, [{"messages": TURNS}])
     expected = word_tokenizer(template).apply_chat_template(TURNS[:3], add_generation_prompt=True).input_ids
 

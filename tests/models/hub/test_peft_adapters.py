@@ -187,6 +187,7 @@ def test_an_adapter_may_list_target_modules_that_its_model_lacks(folder: Path, t
 
 
 def test_modules_to_save_are_trained_even_if_they_still_equal_the_base_model(folder: Path, tmp_path: Path) -> None:
+    pytest.importorskip("peft", minversion="0.22")  # earlier versions also take "norm" for "input_layernorm"
     model = with_peft(folder, "llama", ["q_proj"], modules_to_save=["lm_head", "norm"])
     model.save_pretrained(tmp_path / "adapter", save_embedding_layers=True)
     trained = Federation(lora(folder, "llama", tmp_path / "adapter")).learner.model.parameters.size
