@@ -181,6 +181,7 @@ class ExportedModel:
                 raise ValueError(f"text {empty[0]} is empty; fill it, or leave it out")
             x = encode_samples(samples, intake, encode)
         else:
+            samples = samples.to_numpy(dtype=float, copy=True) if hasattr(samples, "to_numpy") else samples  # a frame
             x = self._images(samples, intake) if kind == "pictures" else torch.as_tensor(samples)
             x = x[None] if x.dim() == len(self.preparation["shape"]) else x
             if [*x.shape[1:]] != self.preparation["shape"]:

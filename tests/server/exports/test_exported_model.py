@@ -154,6 +154,20 @@ def test_the_mlflow_model_takes_and_returns_a_dataframe(table: tuple[Result, Pat
 
 
 @pytest.mark.extra
+@pytest.mark.track
+@pytest.mark.filterwarnings("ignore")
+def test_the_mlflow_model_of_feature_vectors_takes_a_dataframe(tiny: Tiny, tmp_path: Path) -> None:
+    pyfunc = pytest.importorskip("mlflow.pyfunc")
+    x = torch.randn(60, 4)
+    data = {"dataset": torch.utils.data.TensorDataset(x, torch.arange(60) % 2), "clients": 4}
+    result = run(tiny(data=data, model={"name": "logistic"}), tmp_path / "run")
+    model = pyfunc.load_model(str(fedgen.export(result.folder, tmp_path / "exported")))
+    for rows in (1, 3, 4):
+        found = model.predict(pytest.importorskip("pandas").DataFrame(x[:rows].numpy(), columns=[*"abcd"]))
+        assert found["probability 1"].tolist() == pytest.approx(result.predict(x[:rows]).probabilities[:, 1], abs=1e-5)
+
+
+@pytest.mark.extra
 def test_the_card_has_data_settings_metrics_and_hashes(table: tuple[Result, Path]) -> None:
     result, exported = table
     card = json.loads((exported / "card.json").read_text())
