@@ -64,12 +64,14 @@ class Targets:
         names: The names of the classes, labels or tokens.
         given: The user's integer targets, unless they are all the class indices from 0 on. Classes may then be
             IGNORED too.
+        has_declared_order: Whether the data number their named classes themselves, as a `ClassLabel` does.
     """
 
     kind: TargetKind
     outputs: int
     names: tuple[str, ...] = ()
     given: GivenLabels | None = None
+    has_declared_order: bool = False
 
     @property
     def classes(self) -> int:

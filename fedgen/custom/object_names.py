@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from fedgen import registry
 from fedgen.custom.objects import HeldObject, is_module, lookup, references_in
 from fedgen.custom.origin import is_function, is_importable
-from fedgen.custom.records import Records, is_hugging_face_dataset
+from fedgen.custom.records import LabelledRecords, Records, class_names_of, is_hugging_face_dataset
 from fedgen.custom.short_forms import (
     are_index_lists,
     expand_short_form,
@@ -59,7 +59,7 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
     if key in DATA_KEYS and is_data_object(value):
         return _hold(_copy_containers(value), held, is_data=True)
     if TEXT_KEYS.fullmatch(key) and is_hugging_face_dataset(value):
-        return _hold(Records.of(value), held)
+        return _hold_records(value, held)
     if key in TOPOLOGY_KEYS and is_graph_or_matrix(value):
         return _hold(deepcopy(value), held)
     if key == "data.partition" and are_index_lists(value):
@@ -133,6 +133,19 @@ def _hold(value: Any, held: list[HeldObject], *, is_data: bool = False, may_chan
     reference, exact_reference = (f"object:{_label_of(value)}-{digest[:HASH_DIGITS]}" for digest in digests)
     earlier_reference = None if exact_reference == reference else exact_reference
     held.append(HeldObject(reference, value, python_modules, may_change, earlier_reference=earlier_reference))
+    return reference
+
+
+def _hold_records(dataset: Any, held: list[HeldObject]) -> str:
+    """Hold a copy of a `datasets.Dataset`. Runs up to 0.7 refer to one without class names, which they keep."""
+    records = Records.of(dataset)
+    plain_reference = _hold(records, held)
+    if not (class_names := class_names_of(dataset)):
+        return plain_reference
+    plain = held.pop()
+    reference = _hold(LabelledRecords(records.text, class_names), held)
+    held[-1].earlier_reference = plain_reference
+    held[-1].aliases[plain_reference] = plain
     return reference
 
 

@@ -35,6 +35,22 @@ class Records:
         return [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
 
 
+@dataclass(frozen=True)
+class LabelledRecords(Records):
+    """Records with the names of the classes of each `ClassLabel` column, whose values are their numbers."""
+
+    class_names: dict[str, list[str]]
+
+
+def class_names_of(dataset: Any) -> dict[str, list[str]]:
+    """Return the class names of each `ClassLabel` column, unless a transform changes its values."""
+    names = {column: [*feature.names] for column, feature in dataset.features.items() if hasattr(feature, "int2str")}
+    if not names or dataset.format["type"] != "custom":
+        return names
+    plain, transformed = dataset.with_format(None)[:], json.loads(Records.of(dataset).text)
+    return {column: classes for column, classes in names.items() if transformed.get(column) == plain[column]}
+
+
 def _to_json(value: Any) -> object:
     """Convert an array to a list, and another value, such as a date, to text."""
     return value.tolist() if hasattr(value, "tolist") else str(value)

@@ -1,21 +1,25 @@
-"""The settings of a data set that take one file or folder for each client."""
+"""Finds the training and test files of tables and texts, which may be one for each client."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated
 
 from pydantic import Field
 
 from fedgen.basics.amounts import note_unused
+from fedgen.custom import objects
 from fedgen.data.vision.image_decoding import visible
-from fedgen.data.vision.image_folders import split_of
 from fedgen.errors import SettingError
 from fedgen.files.folders import expand_pattern, locate
+from fedgen.files.split_names import NamedSplits, comparable, split_of, without_split
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 
-KEY = "data.dataset.path"
+KEY, TEST = "data.dataset.path", "data.dataset.test"
 
 Name = Annotated[str, Field(min_length=1)]
 
@@ -29,76 +33,222 @@ ClientPaths = Annotated[
     ),
 ]
 
+SplitsByName = Annotated[
+    bool,
+    Field(description="take files whose names differ only by a word such as train or test for one client's splits"),
+    Since("0.8", before=False, where=conditions.may_list_client_files),
+    Historical(),
+]
+
 
 @dataclass(frozen=True)
-class ClientFiles:
-    """The file of each client, and notes on other files in their folder."""
+class DataFile:
+    """A file, or the reference to a `datasets.Dataset`, as `source`. `name` is that in messages.
 
-    files: Mapping[str, Path]
+    `client` owns all its samples, if it is not "".
+    """
+
+    source: Path | str
+    name: str
+    client: str = ""
+
+
+@dataclass(frozen=True)
+class FileSplit:
+    """The files of the training or the test set. `name` stands for all of them in messages.
+
+    `is_literal` says that their names do not matter, as there is one file, or the setting names the clients.
+    `is_list` says that the setting gives them an order.
+    """
+
+    name: str
+    files: tuple[DataFile, ...] = ()
     remarks: tuple[str, ...] = ()
+    is_literal: bool = True
+    is_list: bool = False
 
     @classmethod
     def find(
         cls,
         folder: Path,
-        paths: str | Sequence[str] | Mapping[str, str],
+        paths: Paths,
         key: str,
         suffixes: tuple[str, ...],
-        is_test: Callable[[Path], bool],
-    ) -> Self | None:
-        """Find the files that the setting `key` lists, or those of its pattern or folder. None for a single file.
+        is_excluded: Callable[[Path], bool] = lambda path: False,
+    ) -> FileSplit:
+        """Locate the files of the setting `key`.
 
-        A pattern and a folder leave out the test files, and a folder also those without one of the `suffixes`.
+        A pattern and a folder leave out excluded files, and a folder also those without one of the `suffixes`.
         """
-        if not isinstance(paths, str):
-            return cls(client_paths(folder, paths, key))
-        if matches := expand_pattern(folder, paths, key):
-            kept = [match for match in matches if not is_test(locate(folder, match, key))]
-            if not kept:
-                raise SettingError(f"{key} = {paths!r} matches only files of data.dataset.test; name other ones")
-            return cls(client_paths(folder, kept, key))
-        if not (home := locate(folder, paths, key)).is_dir():
-            return None
-        entries = [entry for entry in visible(home) if not is_test(entry)]
-        files = [
-            entry
-            for entry in entries
-            if entry.name.lower().removesuffix(".gz").endswith(suffixes) and not entry.name.startswith("~$")
-        ]
-        if not files:
-            raise SettingError(
-                f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)})"
-            )
-        others = sorted({entry.name for entry in entries} - {file.name for file in files})
-        return cls(client_paths(folder, [*map(str, files)], key), note_unused(home.name, "files", others))
+        if objects.is_reference(paths):
+            return cls(key, (DataFile(str(paths), key),))
+        if any(objects.references_in(paths)):
+            files = []
+            for name, path in paths.items() if isinstance(paths, Mapping) else enumerate(paths):
+                source = path if objects.is_reference(path) else locate(folder, path, key)
+                files.append(DataFile(source, f"{key}[{name!r}]", str(name)))
+            return cls(key, tuple(files), is_list=isinstance(paths, list))
+        listed, remarks = paths, tuple[str, ...]()
+        if isinstance(paths, str):
+            if matches := expand_pattern(folder, paths, key):
+                listed = [match for match in matches if not is_excluded(locate(folder, match, key))]
+                if not listed:
+                    raise SettingError(f"{key} = {paths!r} matches only files of {TEST}; name other ones")
+            elif (home := locate(folder, paths, key)).is_dir():
+                listed, remarks = _list_folder(home, suffixes, is_excluded)
+            else:
+                return cls(paths, (DataFile(home, str(home)),))
+        files = [DataFile(path, str(path), client) for client, path in _locate_clients(folder, listed, key).items()]
+        return cls(common_name(paths), tuple(files), remarks, isinstance(paths, Mapping), isinstance(paths, list))
+
+    @property
+    def clients(self) -> list[str]:
+        """The names of the clients, if there is a file for each."""
+        return [file.client for file in self.files if file.client]
+
+    @property
+    def paths(self) -> list[Path]:
+        return [file.source for file in self.files if isinstance(file.source, Path)]
+
+    def with_clients(self, paths: Sequence[Path], clients: Mapping[Path, str]) -> FileSplit:
+        """Return a split of these files, each with its client."""
+        return replace(self, files=tuple(DataFile(path, str(path), clients[path]) for path in paths), is_literal=True)
 
 
-def client_paths(folder: Path, paths: Sequence[str] | Mapping[str, str], key: str = KEY) -> dict[str, Path]:
+def _list_folder(
+    home: Path, suffixes: tuple[str, ...], is_excluded: Callable[[Path], bool]
+) -> tuple[list[str], tuple[str, ...]]:
+    """Return the files of a folder that have one of the suffixes, and a note on the others."""
+    entries = [entry for entry in visible(home) if not is_excluded(entry)]
+    files = [
+        entry
+        for entry in entries
+        if entry.name.lower().removesuffix(".gz").endswith(suffixes) and not entry.name.startswith("~$")
+    ]
+    if not files:
+        raise SettingError(
+            f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)})"
+        )
+    others = sorted({entry.name for entry in entries} - {file.name for file in files})
+    return [*map(str, files)], note_unused(home.name, "files", others)
+
+
+def find_test_files(folder: Path, paths: Paths, suffixes: tuple[str, ...], by_name: bool = True) -> FileSplit:
+    """Locate the files of `data.dataset.test`. With `by_name`, the training files beside them are left out."""
+    test = FileSplit.find(folder, paths, TEST, suffixes)
+    if test.is_literal:
+        return test
+    if by_name and (named := NamedSplits.of(test.paths)).test:
+        test = replace(test, files=tuple(file for file in test.files if file.source in [*named.test, *named.unmatched]))
+    _check_no_splits(test.paths, TEST, allowed=("test", "val"))
+    return test
+
+
+def find_splits(
+    folder: Path,
+    paths: Paths,
+    key: str,
+    suffixes: tuple[str, ...],
+    test: FileSplit | None,
+    by_name: bool = True,
+    is_test: Callable[[Path], bool] | None = None,
+) -> tuple[FileSplit, FileSplit]:
+    """Return the training files of the setting `key` and the test files, each with its client.
+
+    Args:
+        folder: The data directory.
+        paths: The value of the setting.
+        key: The setting, for messages.
+        suffixes: The files of a folder that are read.
+        test: The files of `data.dataset.test`, which has none for a fraction or a column. If it is not set, pass None,
+            and the test files are those that lie among the training files.
+        by_name: Whether the names of the files may make them a client's splits.
+        is_test: Whether a folder or a pattern leaves a file out. Default: if it is in `test`.
+    """
+    test_paths = {path.resolve() for path in test.paths} if test else set()
+    train = FileSplit.find(folder, paths, key, suffixes, is_test or (lambda path: path.resolve() in test_paths))
+    named = NamedSplits.of(train.paths) if by_name and not train.is_literal else None
+    if named and named.unmatched:
+        raise SettingError(
+            f"{key}: {named.unmatched[0]} is named like a test file, but no single training file has the rest of its "
+            f"name; {_remedy(key)}"
+        )
+    if named and named.test:
+        _check_no_splits(named.training, key, allowed=("train",))
+        unused = [path.name for path in (*named.unused, *(named.test if test else ()))]
+        remarks = note_unused(Path(train.name).name, "files", unused, f"the test set is {TEST}" if test else "")
+        train = replace(train.with_clients(named.training, named.clients), remarks=(*train.remarks, *remarks))
+        if test is None:
+            return train, FileSplit(f"the test files of {train.name}").with_clients(named.test, named.clients)
+    elif not train.is_literal:
+        _check_no_splits(train.paths, key, allowed=("train",))
+    test = test or FileSplit("the held-out samples")
+    owners = _match_clients(train.clients, test.clients, by_name, train.is_list and test.is_list)
+    return train, replace(test, files=tuple(replace(file, client=owners.get(file.client, "")) for file in test.files))
+
+
+def _match_clients(clients: Sequence[str], test_names: Sequence[str], by_name: bool, are_lists: bool) -> dict[str, str]:
+    """Return the client of each test file: by its name, by what distinguishes the names, or by its place in a list.
+
+    >>> _match_clients(["fit_1", "fit_10", "fit_2"], ["test_2", "test_1", "test_10"], True, are_lists=False)
+    {'test_2': 'fit_2', 'test_1': 'fit_1', 'test_10': 'fit_10'}
+    """
+    if not clients or {*clients} & {*test_names}:
+        return {name: name for name in test_names if name in clients}
+    client_by_core = dict(zip(_cores(clients), clients, strict=True))
+    test_cores = _cores(test_names)
+    if len(client_by_core) == len(clients) and {*test_cores} <= client_by_core.keys():
+        return {name: client_by_core[core] for name, core in zip(test_names, test_cores, strict=True)}
+    if by_name and (owners := _match_without_splits(clients, test_names)):
+        return owners
+    return dict(zip(test_names, clients, strict=True)) if are_lists and len(clients) == len(test_names) else {}
+
+
+def _match_without_splits(clients: Sequence[str], test_names: Sequence[str]) -> dict[str, str]:
+    """Return the client of each test file whose name differs from the client's only by the word of a split."""
+    known = {comparable(name): client for client in clients for name in (client, *without_split(client, "train"))}
+    rests = ((name, rest) for name in test_names for split in ("val", "test") for rest in without_split(name, split))
+    return {name: known[comparable(rest)] for name, rest in rests if comparable(rest) in known}
+
+
+def _cores(names: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the words and numbers of each name, without those words that all names share."""
+    parts = [re.findall(r"[^\W\d_]+|\d+", name) for name in names]
+    shared = {part for own in parts[:1] for part in own if all(part in others for others in parts)}
+    return [tuple(part for part in own if part.isdecimal() or part not in shared) for own in parts]
+
+
+def client_paths(folder: Path, paths: Sequence[str] | Mapping[str, str]) -> dict[str, Path]:
+    """Locate the path of each client, which holds all its splits."""
+    if not isinstance(paths, Mapping):
+        _check_no_splits([*map(Path, paths)], KEY, remedy="name the image folder that holds the splits as the path")
+    return _locate_clients(folder, paths, KEY)
+
+
+def _locate_clients(folder: Path, paths: Sequence[str] | Mapping[str, str], key: str) -> dict[str, Path]:
     """Locate the path of each client. Those of a list are named by their stems, or if these repeat, as written."""
     if not isinstance(paths, Mapping):
         stems = [Path(path).stem for path in paths]
-        has_distinct_stems = len({*stems}) == len(stems)
-        if has_distinct_stems:
-            _check_no_splits(stems, key)
-        names = stems if has_distinct_stems else paths
+        names = stems if len({*stems}) == len(stems) else paths
         if len({*names}) < len(names):
             raise SettingError(f"{key} lists a path twice; give each client its own")
         paths = dict(zip(names, paths, strict=True))
     return {name: locate(folder, path, key) for name, path in paths.items()}
 
 
-def _check_no_splits(stems: Sequence[str], key: str) -> None:
-    """Refuse a client that is named like a split, unless the setting is for that split, as `train` is."""
-    setting = key.rpartition(".")[2]
-    expected = {"train": ("", "train"), "test": ("", "test", "val")}.get(setting, ("",))
-    if split := next((stem for stem in stems if split_of(stem) not in expected), None):
-        remedy = "name a test table as data.dataset.test, or the image folder that holds the splits as the path"
-        if key != KEY:
-            remedy = 'give data.dataset.train and data.dataset.test a pattern each, such as "data/train_*.json"'
+def _check_no_splits(paths: Sequence[Path], key: str, allowed: Collection[str] = (), remedy: str = "") -> None:
+    """Refuse a client whose name ends like a split that is not `allowed`. Stems that repeat name no client."""
+    stems = [path.stem for path in paths]
+    wrong = [stem for stem in stems if split_of(stem) not in ("", *allowed)]
+    if wrong and len({*stems}) == len(stems):
         raise SettingError(
-            f"{key}: each path is one client, and {split!r} is named like a split; {remedy}; name clients in a table, "
-            f'{setting} = {{ north = "...", south = "..." }}'
+            f"{key}: each path is one client, and {wrong[0]!r} is named like a split; {_remedy(key, remedy)}"
         )
+
+
+def _remedy(key: str, first: str = "") -> str:
+    first = first or f'name only test files in {TEST}, which may be a pattern such as "data/test_*"'
+    return f'{first}, or name the clients in a table, {key.rpartition(".")[2]} = {{ north = "...", south = "..." }}'
 
 
 def common_name(paths: str | Sequence[str] | Mapping[str, str]) -> str:

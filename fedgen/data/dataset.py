@@ -51,6 +51,10 @@ class Source(ABC):
         """Return the source for a loss of regression, which may read its labels as numbers."""
         return self
 
+    def has_numeric_targets(self, folder: Path) -> bool:
+        """Return whether the settings make the targets numbers, from which the default partition and metrics follow."""
+        return False
+
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if the train/test split was made for another partition."""
         return None

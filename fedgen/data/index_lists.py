@@ -55,6 +55,8 @@ class ListedSamples(Partition):
         where, given = self.listed(folder)
         numbers = np.arange(len(labels)) if numbers is None else numbers
         lists, counted = _indexed_lists(where, given, len(labels) if total is None else total, self.counting(places))
+        if clients == 1:  # the centralised baseline
+            lists = {"all": np.concatenate([*lists.values()])}
         if len(lists) != clients:
             raise SettingError(f"{where} has {len(lists)} lists; set data.clients = {len(lists)}")
         return [np.flatnonzero(np.isin(counted[numbers], samples)) for samples in lists.values()]

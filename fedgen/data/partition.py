@@ -17,9 +17,11 @@ from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
 from fedgen.files.categories import encode_names
+from fedgen.files.table import number
 from fedgen.old_names import with_old_members
 from fedgen.registry import register
-from fedgen.settings.history import Since
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 
 if TYPE_CHECKING:
     from fedgen.contracts.dataset import Dataset
@@ -82,7 +84,8 @@ class LabelPartition(Partition):
             known = f"; it has {', '.join(dataset.columns)}" if dataset.columns else ""
             raise SettingError(
                 f"data.partition.by = {self.by!r} is no column of categories in data.dataset {dataset.name!r}{known}; "
-                "name one that its tables or texts have"
+                "name one that its tables or texts have, and list a table's column of numbers in "
+                "data.dataset.categorical"
             )
         return encode_names(dataset.columns[self.by])[1]
 
@@ -148,6 +151,21 @@ class SortedShards(LabelPartition):
     """
 
     per_client: Annotated[int, Field(ge=1, description="number of shards per client; fewer is more non-IID")] = 2
+    by_value: Annotated[
+        bool,
+        Field(description="order a column of numbers by value, and not as text"),
+        Since("0.8", before=False, where=conditions.partitions_by_column),
+        Historical(),
+    ] = True
+
+    def column_labels(self, dataset: Dataset) -> Labels:
+        labels = super().column_labels(dataset)
+        names, _ = encode_names(dataset.columns[self.by])
+        if not self.by_value:
+            return labels
+        values = np.array([float(name) if number(name) else np.inf for name in names])  # texts come last
+        ranks: Labels = values.argsort(kind="stable").argsort()
+        return ranks[labels]
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         return _deal_sorted(labels, clients, self.per_client, generator)
@@ -205,6 +223,8 @@ class Natural(Partition):
                 f"data.partition 'natural' needs a data set that names the client of each sample ({self.by}){known}"
             )
         owners, owner = np.unique(offered[self.by], return_inverse=True)
+        if clients == 1:  # the centralised baseline
+            return [np.arange(len(owner))]
         if len(owners) != clients:
             raise SettingError(
                 f"data.partition 'natural': the samples are of {len(owners)} clients; set data.clients = {len(owners)}"

@@ -192,6 +192,7 @@ class Preparation:
                 "unit": self.unit,
                 **({"given": [self.given_y[0], [*self.given_y[1]]]} if self.given_y else {}),
                 **({"labels": {**vars(labels), "values": [*labels.values]}} if labels else {}),
+                **({"has_declared_order": True} if self.targets.has_declared_order else {}),
             },
             **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
             **({"unit_norm": True} if self.unit_norm else {}),
@@ -213,7 +214,9 @@ class Preparation:
                 tuple(record["shape"]),
                 DTYPES[record["dtype"]],
                 _scaling(record["scaling"]),
-                Targets(targets["kind"], targets["outputs"], tuple(targets["names"]), given),
+                Targets(
+                    targets["kind"], targets["outputs"], tuple(targets["names"]), given, "has_declared_order" in targets
+                ),
                 tuple(targets["shape"]),
                 targets["column"],
                 targets["unit"],

@@ -19,6 +19,7 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.torch_losses import REGRESSION_LOSSES
 from fedgen.federation.measures import find_measure
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.label_kinds import advise_on_kind
 
 
 def target_types(component_kind: str, name: str, component: Callable[..., object]) -> tuple[TargetKind, ...]:
@@ -34,7 +35,7 @@ def target_types(component_kind: str, name: str, component: Callable[..., object
 
 
 def check_target_types(
-    setting: str, component_kind: str, name: str, component: Callable[..., object], targets: Targets
+    setting: str, component_kind: str, name: str, component: Callable[..., object], targets: Targets, advice: str = ""
 ) -> None:
     supported_types = target_types(component_kind, name, component)
     if targets.kind in supported_types:
@@ -51,7 +52,7 @@ def check_target_types(
         remedy = f"name a column of categories as data.partition.by, or {remedy}"
     raise SettingError(
         f"{setting} {name!r} is made for {' or '.join(supported_types)}, and the targets of the data are "
-        f"{targets.kind}; {remedy}"
+        f"{targets.kind}; {remedy}{advice}"
     )
 
 
@@ -116,7 +117,8 @@ def check_targets(experiment: Experiment, targets: Targets) -> None:
         chosen.append(("model.loss", "loss", experiment.model.loss_name))
         chosen += [("model.metrics", "metric", metric) for metric in experiment.model.metric_names]
     errors = ErrorCollector()
+    advice = advise_on_kind(experiment.data.dataset, targets.kind)
     for setting, component_kind, name in chosen:
         with errors.collecting():
-            check_target_types(setting, component_kind, name, registry.find(component_kind, name), targets)
+            check_target_types(setting, component_kind, name, registry.find(component_kind, name), targets, advice)
     errors.check()

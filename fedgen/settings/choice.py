@@ -348,8 +348,6 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     model = model.model_dump() if isinstance(model, Choice) else {"name": model} if isinstance(model, str) else model
     name = name_of(dataset)  # anything that the user gave, such as an array
     keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
-    if isinstance(name, str) and name in ("text", "tokenised") and isinstance(model, Mapping):
-        return _with_regression_defaults(tables, keys, model)
     if not isinstance(name, str) or name not in ("chat", "corpus") or not isinstance(model, Mapping):
         return dict(tables)
     model, training = dict(model), tables.get("training", {})
@@ -362,24 +360,6 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     if isinstance(data, Mapping):
         data = {"partition": "natural" if keys.get("client") else "iid", **data}
     return {**tables, "data": data, "model": model}
-
-
-def _with_regression_defaults(
-    tables: Mapping[str, object], keys: Mapping[str, object], model: Mapping[str, object]
-) -> Table:
-    """Return the tables with a metric and a partition for a regression on sentences, unless they name others.
-
-    `keys` are the parameters of the data set. A module that holds no pretrained model keeps the general defaults, with
-    which stored runs may have begun.
-    """
-    has_regression_loss = name_of(model.get("loss")) in ("mean_squared_error", "absolute_error", "huber")
-    is_plain_module = ":" in str(model.get("name")) and not _may_hold_pretrained(model)
-    if not has_regression_loss or keys.get("kind") == "classes" or is_plain_module:
-        return dict(tables)
-    data = tables.get("data")
-    if isinstance(data, Mapping):
-        data = {"partition": "natural" if keys.get("client") else "iid", **data}
-    return {**tables, "data": data, "model": {"metrics": ("r_squared",), **model}}
 
 
 def with_gan_defaults(tables: Mapping[str, object]) -> Table:

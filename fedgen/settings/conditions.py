@@ -24,6 +24,9 @@ TOKENISED = ("chat", "corpus", "tokenised")
 BANKING77_TEST = "banking77/test.csv"
 """The test file that belongs to the default `train` of the data sets `corpus`, `text` and `tokenised`."""
 
+DATA_SUFFIXES = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".parquet")
+"""The usual suffixes of the files of tables and texts."""
+
 SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
 """Data sets whose reader sorts the samples."""
 
@@ -101,7 +104,7 @@ def has_custom_dataset(tables: Tables) -> bool:
     return _is_custom(tables, "data.dataset")
 
 
-def _dataset_before_encoding(tables: Tables) -> Tables:
+def dataset_before_encoding(tables: Tables) -> Tables:
     dataset = get(tables, "data.dataset", {})
     if get(dataset, "name") == "encoded":
         dataset = get(dataset, "dataset", "mnist")
@@ -114,12 +117,26 @@ def is_part_of_banking77(train: object) -> bool:
 
 def trains_on_own_texts(tables: Tables) -> bool:
     """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
-    return not is_part_of_banking77(_dataset_before_encoding(tables).get("train", "banking77/train.csv"))
+    return not is_part_of_banking77(dataset_before_encoding(tables).get("train", "banking77/train.csv"))
 
 
 def trains_on_other_conversations(tables: Tables) -> bool:
     """Return whether the data set "chat" has another `train` than the default, to which test.jsonl belongs."""
     return bool(get(tables, "data.dataset.train", "train.jsonl") != "train.jsonl")
+
+
+def may_list_client_files(tables: Tables) -> bool:
+    """Return whether the training files of a table or of texts may be several: a list, a folder or a pattern."""
+    dataset = dataset_before_encoding(tables)
+    paths = dataset.get("path", dataset.get("train"))
+    if not isinstance(paths, str):
+        return paths is not None
+    is_file = paths.lower().removesuffix(".gz").endswith(DATA_SUFFIXES) or paths.startswith("object:")
+    return not is_file or any(sign in paths for sign in "*?[")
+
+
+def partitions_by_column(tables: Tables) -> bool:
+    return bool(get(tables, "data.partition.by"))
 
 
 def may_have_regression_loss(tables: Tables) -> bool:
@@ -135,7 +152,7 @@ def _lists_shards(tables: Tables) -> bool:
 def lists_sorted_samples(tables: Tables) -> bool:
     """Return whether index lists, other than a run's shards, divide a data set whose reader sorts the samples."""
     has_lists = get(tables, "data.partition.name") in ("file", "indices") and not _lists_shards(tables)
-    return has_lists and _dataset_before_encoding(tables).get("name") in SORTED_ON_LOADING
+    return has_lists and dataset_before_encoding(tables).get("name") in SORTED_ON_LOADING
 
 
 def may_count_sorted_samples(tables: Tables) -> bool:
@@ -144,7 +161,7 @@ def may_count_sorted_samples(tables: Tables) -> bool:
     A subclass, unlike an imported data set, has no `reading`.
     """
     built_in = read_parts()["types"]
-    dataset = _dataset_before_encoding(tables)
+    dataset = dataset_before_encoding(tables)
     name = dataset.get("name", "digits")
     may_sort = name in SORTED_ON_LOADING or (name not in built_in["dataset"] and "reading" not in dataset)
     partition = get(tables, "data.partition.name", "iid")

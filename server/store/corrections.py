@@ -12,20 +12,26 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.errors import SettingError
+from fedgen.files.folders import data_folder, expand_pattern, locate
 from fedgen.files.keys import get
+from fedgen.files.split_names import NamedSplits
 from fedgen.files.table import are_numbers
-from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION
+from fedgen.server.store.file_names import CLIENT_TESTS, PARTITION, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
 from fedgen.settings.conditions import (
     BANKING77_TEST,
+    dataset_before_encoding,
     is_gossip,
     lists_edges,
     lists_sorted_samples,
+    may_list_client_files,
     trains_on_own_texts,
     uses_spsa,
 )
+from fedgen.settings.label_kinds import WITH_KIND, is_regression_loss
 from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 
 CORRECTED = "corrections"
@@ -200,6 +206,74 @@ DEFAULT_TEST_TEXTS = Correction(
     "default_test_texts",
     "without data.dataset.test, the model was tested on the texts of Banking77",
     _tests_own_texts_on_banking77,
+    is_kept=True,
+)
+
+
+def _has_regression_loss(run: StoredRun) -> bool:
+    return is_regression_loss(name_of(get(run.config, "model.loss")))
+
+
+def _learns_ranks_of_labels(run: StoredRun) -> bool:
+    """Return whether a regression got the class indices of labels that are other numbers."""
+    dataset = dataset_before_encoding(run.config)
+    is_encoded = get(run.config, "data.dataset.name") == "encoded"
+    if not _has_regression_loss(run) or dataset.get("schema"):
+        return False
+    if dataset.get("name") not in (WITH_KIND if is_encoded else ("table", "sites")):
+        return False
+    names = get(run.contents(PREPARATION), "targets.names", [])
+    return are_numbers(names) and [*map(float, names)] != [*range(len(names))]
+
+
+LABEL_RANKS = Correction(
+    "label_ranks",
+    "under a regression loss, the labels were read as classes, so that it learned and scored their ranks",
+    _learns_ranks_of_labels,
+    is_kept=True,
+)
+
+
+def _may_have_client_files(run: StoredRun) -> bool:
+    name = dataset_before_encoding(run.config).get("name")
+    return name in ("chat", "corpus", *WITH_KIND) and may_list_client_files(run.config)
+
+
+def _trains_on_test_files(run: StoredRun) -> bool:
+    """Return whether a client's file is named like the test file of another, or is the test file of the run."""
+    dataset = dataset_before_encoding(run.config)
+    paths = dataset.get("path", dataset.get("train"))
+    if not _may_have_client_files(run) or isinstance(paths, dict):
+        return False
+    owners = run.contents(PARTITION).get("owners", [])
+    test = dataset.get("test")
+    if dataset["name"] == "table" and isinstance(test, str) and Path(test).suffix and Path(test).stem in owners:
+        return True
+    if isinstance(paths, str):
+        folder = data_folder(get(run.config, "runtime.data_dir"))
+        paths = [f"{owner}.csv" for owner in owners] or _list_files(folder, paths, test)
+    splits = NamedSplits.of([*map(Path, paths)]) if paths else None
+    return bool(splits and (splits.test or splits.unmatched))
+
+
+def _list_files(folder: Path, path: str, test: object) -> list[str]:
+    """Return the files of a folder or a pattern, other than the `test` files; none if they have gone."""
+
+    def list_all(name: str) -> set[Path]:
+        try:
+            found = [locate(folder, each, "data.dataset") for each in expand_pattern(folder, name, "") or [name]]
+            return {file.resolve() for each in found for file in (each.glob("[!.]*") if each.is_dir() else [each])}
+        except (SettingError, OSError):
+            return set()
+
+    tests = test.values() if isinstance(test, dict) else test if isinstance(test, list) else [str(test)]
+    return sorted(map(str, list_all(path).difference(*map(list_all, tests))))
+
+
+TEST_FILES_AS_CLIENTS = Correction(
+    "test_files_as_clients",
+    "test files among the clients' files were clients of their own, and were trained on",
+    _trains_on_test_files,
     is_kept=True,
 )
 
@@ -428,6 +502,8 @@ CORRECTIONS: tuple[Correction, ...] = (
         ),
     ),
     HEAD_BEFORE_NORM,
+    LABEL_RANKS,
+    TEST_FILES_AS_CLIENTS,
 )
 """All corrections, oldest first."""
 
@@ -447,10 +523,14 @@ def dataset_as_begun(run: StoredRun, dataset: Table) -> Table:
     ):
         if correction.is_missing_in(run) and correction.affects(run):
             kept |= parameter
-    if kept and dataset["name"] == "encoded":
-        inner = dataset["dataset"] if isinstance(dataset["dataset"], dict) else {"name": dataset["dataset"]}
-        return {**dataset, "dataset": inner | kept}
-    return dataset | {key: value for key, value in kept.items() if key in dataset}
+    if _may_have_client_files(run) and TEST_FILES_AS_CLIENTS.is_missing_in(run):
+        kept["splits_by_name"] = False
+    if dataset["name"] != "encoded":
+        return dataset | {key: value for key, value in kept.items() if key in dataset}
+    inner = dataset["dataset"] if isinstance(dataset["dataset"], dict) else {"name": dataset["dataset"]}
+    if inner.get("name") in WITH_KIND and _has_regression_loss(run) and LABEL_RANKS.is_missing_in(run):
+        kept["kind"] = inner.get("kind", "classes")  # an encoded data set stores no defaults
+    return {**dataset, "dataset": inner | kept} if kept else dataset
 
 
 def _missing_corrections(folder: Path) -> list[Correction]:

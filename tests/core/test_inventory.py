@@ -44,7 +44,8 @@ CORRECTED = {
     ("attack", "uniform", "high"),
     ("method", "spsa", "eps"),
     ("wrapper", "ggeur", "penalty"),
-    *(("dataset", name, "test") for name in ("chat", "corpus", "text", "tokenised")),
+    ("dataset", "table", "kind"),
+    *(("dataset", name, "test") for name in ("chat", "corpus", "table", "text", "tokenised")),
 }
 """Parameters with whose defaults results were wrong."""
 

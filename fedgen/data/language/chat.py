@@ -18,6 +18,7 @@ from torch import Tensor
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
+from fedgen.data.client_files import DataFile, FileSplit
 from fedgen.data.embedded.embeddings import pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.chat_format import ChatFormat, TokenisedConversation
@@ -28,10 +29,9 @@ from fedgen.data.language.text_files import (
     TRAIN,
     SampleFacts,
     TestFiles,
-    TextFile,
     TextSource,
-    TextSplit,
     TrainFiles,
+    records_of,
 )
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
@@ -126,7 +126,7 @@ class Chat(TextSource):
         padding = form.tokenizer.padding
         x, y = _tensors([*compress(examples, ~facts.is_test)], width, padding, bool(examples[0].source))
         test_x, test_y = _tensors([*compress(examples, facts.is_test)], width, padding, bool(examples[0].source))
-        paths = [file.source for file in (*files.train.files, *files.test.files) if isinstance(file.source, Path)]
+        paths = [*files.train.paths, *files.test.paths]
         remarks = (
             *remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES)),
             *self._note_unused(conversations),
@@ -146,16 +146,16 @@ class Chat(TextSource):
         )
         return files.annotate(dataset, facts)
 
-    def _read(self, file: TextFile, client: str | None, group: str) -> list[Conversation]:
+    def _read(self, file: DataFile, client: str | None, group: str) -> list[Conversation]:
         if self.messages and (self.prompt or self.completion):
             raise SettingError("data.dataset has messages, and also prompt or completion; leave one layout out")
         columns = Columns(self.prompt, self.completion, client, True, self.messages, self.legacy, group)
-        conversations = [columns.conversation(*record) for record in file.records(columns.is_header, self.legacy)]
+        conversations = [columns.conversation(*record) for record in records_of(file, columns.is_header, self.legacy)]
         if not conversations:
             raise SettingError(f"{file.name} has no records; expected one conversation per line")
         return [replace(each, client=file.client) for each in conversations] if file.client else conversations
 
-    def _read_test(self, file: TextFile, client: str | None, group: str) -> list[Conversation]:
+    def _read_test(self, file: DataFile, client: str | None, group: str) -> list[Conversation]:
         try:
             return self._read(file, client, group)
         except SettingError:  # a test file need not name the owners
@@ -194,7 +194,7 @@ class Chat(TextSource):
         return replace(prompts, answer_pattern=self.answer_pattern, messages=self.messages, legacy=self.legacy)
 
     def _tokenise_all(
-        self, form: ChatFormat, conversations: Sequence[Conversation], split: TextSplit
+        self, form: ChatFormat, conversations: Sequence[Conversation], split: FileSplit
     ) -> TokenisedSplit:
         """Tokenise and truncate the conversations. A sample is left out if none of its answer remains."""
         name = Path(split.name).name

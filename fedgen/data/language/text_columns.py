@@ -11,7 +11,8 @@ import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.data.language.text_files import SampleFacts, TextFile, TextFiles, TextSplit
+from fedgen.data.client_files import DataFile, FileSplit
+from fedgen.data.language.text_files import SampleFacts, TextFiles, records_of
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.parquet import SUFFIXES
 from fedgen.files.record_files import Placed
@@ -20,11 +21,15 @@ from fedgen.files.table import normalise_text, note_unused_cells, read_columns, 
 
 @dataclass(frozen=True)
 class TextColumns:
-    """The `cells` of some columns, with the rows of all training files before those of the test files."""
+    """The `cells` of some columns, with the rows of all training files before those of the test files.
+
+    `file_rows` are the numbers of rows of these files.
+    """
 
     cells: list[list[str]]
     facts: SampleFacts
     remarks: tuple[str, ...]
+    file_rows: tuple[int, ...]
 
     @classmethod
     def read(cls, files: TextFiles, columns: Sequence[str], reading: int, has_labels: bool = False) -> TextColumns:
@@ -32,36 +37,39 @@ class TextColumns:
         errors = ErrorCollector()
         rows: list[tuple[str, ...]] = []
         training_rows = 0
+        file_rows: list[int] = []
         remarks: list[str] = []
         for split in (files.train, files.test):
             training_rows = len(rows)
             for file in split.files:
                 with errors.collecting():
                     reader = _ColumnReader.open(file, reading)
-                    rows += reader.rows(files, columns, has_labels, is_test=split is files.test)
+                    own_rows = reader.rows(files, columns, has_labels, is_test=split is files.test)
+                    rows += own_rows
+                    file_rows.append(len(own_rows))
                     remarks += reader.remarks(columns, [files.client, files.column], split)
         errors.check()
         owners, groups, *cells = map(list, zip(*rows, strict=True))
         facts = SampleFacts(np.array(owners), np.array(groups), np.arange(len(rows)) >= training_rows)
         repeated = files.note_repeated((row[0], row[2:]) for row in rows[:training_rows])
-        return cls(cells, facts, tuple(dict.fromkeys((*remarks, *repeated))))
+        return cls(cells, facts, tuple(dict.fromkeys((*remarks, *repeated))), tuple(file_rows))
 
 
 @dataclass(frozen=True)
 class _ColumnReader:
     """Reads one file: a table or JSON Lines at `path`, or else the `records` of JSON, Parquet or a data set."""
 
-    file: TextFile
+    file: DataFile
     reading: int
     path: Path | None = None
     records: Sequence[Placed] = ()
 
     @classmethod
-    def open(cls, file: TextFile, reading: int) -> _ColumnReader:
+    def open(cls, file: DataFile, reading: int) -> _ColumnReader:
         source = file.source
         if isinstance(source, Path) and not source.name.lower().removesuffix(".gz").endswith((".json", *SUFFIXES)):
             return cls(file, reading, source)
-        return cls(file, reading, records=[*file.records(bool)])
+        return cls(file, reading, records=[*records_of(file, bool)])
 
     def rows(self, files: TextFiles, columns: Sequence[str], has_labels: bool, is_test: bool) -> list[tuple[str, ...]]:
         """Return the owner, the value of the partition's column, and the cells of `columns` for each row."""
@@ -92,7 +100,7 @@ class _ColumnReader:
                 return self.columns([*columns, name])[-1]
         return []
 
-    def remarks(self, columns: Sequence[str], optional: Sequence[str | None], split: TextSplit) -> tuple[str, ...]:
+    def remarks(self, columns: Sequence[str], optional: Sequence[str | None], split: FileSplit) -> tuple[str, ...]:
         """Return the notes on the file's encoding and unused parts. The files of all clients share the latter."""
         used = [*columns, *(name for name in optional if name and self._optional_column(columns, name))]
         if self.path is None:

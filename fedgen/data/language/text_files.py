@@ -1,4 +1,4 @@
-"""The settings `train` and `test` of the data sets of texts: finds their files, and divides their samples."""
+"""The settings `train` and `test` of the data sets of texts: reads their files, and divides their samples."""
 
 from __future__ import annotations
 
@@ -17,18 +17,17 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom import objects
-from fedgen.data.client_files import ClientFiles, Paths, common_name
+from fedgen.data.client_files import TEST, DataFile, FileSplit, Paths, SplitsByName, find_splits, find_test_files
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.targets import name_indices, owner_indices, owners_as_read
 from fedgen.errors import ErrorCollector, SettingError
-from fedgen.files.folders import locate
 from fedgen.files.record_files import Placed, read_records
 from fedgen.settings import conditions
 from fedgen.settings.conditions import BANKING77_TEST
 from fedgen.settings.history import DefaultChanged
 
-TRAIN, TEST = "data.dataset.train", "data.dataset.test"
+TRAIN = "data.dataset.train"
 
 SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".pq")
 """The files of a folder that are read."""
@@ -45,66 +44,16 @@ TrainFiles = Annotated[
 ]
 TestFiles = Annotated[
     Share | Paths,
-    Field(description="files like `train`, or a fraction of its samples; auto: 0.2, or the default data's test file"),
+    Field(description="files like `train`, or a fraction of its samples; auto: the test files beside them, or 0.2"),
 ]
 
 
-@dataclass(frozen=True)
-class TextFile:
-    """A file, or the reference to a `datasets.Dataset`, as `source`. `name` is that in messages.
-
-    `client` owns all its records, if it is not "".
-    """
-
-    source: Path | str
-    name: str
-    client: str = ""
-
-    def records(self, is_header: Callable[[Collection[str]], bool], legacy: bool = False) -> Iterator[Placed]:
-        """Yield the records, as `read_records` does."""
-        if isinstance(self.source, Path):
-            return read_records(self.source, is_header, legacy)
-        rows = objects.get(self.source).rows()
-        return ((f"{self.name}, row {number}", row) for number, row in enumerate(rows))
-
-
-@dataclass(frozen=True)
-class TextSplit:
-    """The files of the training or the test set. `name` stands for all of them in messages."""
-
-    name: str
-    files: tuple[TextFile, ...] = ()
-    remarks: tuple[str, ...] = ()
-
-    @classmethod
-    def find(cls, folder: Path, paths: Paths, key: str, excluded: Collection[Path | str] = ()) -> TextSplit:
-        """Locate the files of the setting `key`. A folder or a pattern leaves out those that are `excluded`."""
-        if objects.is_reference(paths):
-            return cls(key, (TextFile(str(paths), key),))
-        if isinstance(paths, Mapping) and {"train", "test"} <= paths.keys():
-            raise SettingError(
-                f"{key} has the keys 'train' and 'test', and each key is one client; give one split as {TRAIN}, and "
-                f"the other as {TEST}"
-            )
-        if any(objects.references_in(paths)):
-            by_name = paths if isinstance(paths, Mapping) else dict(enumerate(paths))
-            files = []
-            for name, path in by_name.items():
-                source = path if objects.is_reference(path) else locate(folder, path, key)
-                files.append(TextFile(source, f"{key}[{name!r}]", str(name)))
-            return cls(key, tuple(files))
-        resolved = {path.resolve() for path in excluded if isinstance(path, Path)}
-        found = ClientFiles.find(folder, paths, key, SUFFIXES, lambda path: path.resolve() in resolved)
-        if found is None:
-            single = locate(folder, str(paths), key)
-            return cls(str(paths), (TextFile(single, str(single)),))
-        files = [TextFile(path, str(path), client) for client, path in found.files.items()]
-        return cls(common_name(paths), tuple(files), found.remarks)
-
-    @property
-    def clients(self) -> list[str]:
-        """The names of the clients, if there is a file for each."""
-        return [file.client for file in self.files if file.client]
+def records_of(file: DataFile, is_header: Callable[[Collection[str]], bool], legacy: bool = False) -> Iterator[Placed]:
+    """Yield the records of a file or a data set, as `read_records` does."""
+    if isinstance(file.source, Path):
+        return read_records(file.source, is_header, legacy)
+    rows = objects.get(file.source).rows()
+    return ((f"{file.name}, row {number}", row) for number, row in enumerate(rows))
 
 
 @dataclass(frozen=True)
@@ -129,8 +78,8 @@ class TextFiles:
         column: The column by which the samples are partitioned, or "".
     """
 
-    train: TextSplit
-    test: TextSplit
+    train: FileSplit
+    test: FileSplit
     share: float | None
     client: str | None
     column: str
@@ -210,6 +159,7 @@ class TextSource(Source):
         "auto"
     )
     client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
+    splits_by_name: SplitsByName = True
 
     def count_clients(self, folder: Path) -> int:
         return len(self.find_files(folder).train.clients)
@@ -223,47 +173,28 @@ class TextSource(Source):
 
     def find_files(self, folder: Path, column: str = "") -> TextFiles:
         """Locate the files. Raises one SettingError for both splits."""
+        for key, paths in ((TRAIN, self.train), (TEST, self.test)):
+            if isinstance(paths, Mapping) and {"train", "test"} <= paths.keys():
+                raise SettingError(
+                    f"{key} has the keys 'train' and 'test', and each key is one client; give one split as {TRAIN}, "
+                    f"and the other as {TEST}"
+                )
         errors = ErrorCollector()
         chosen = self.default_test(folder) if self.test == "auto" else self.test
-        test = TextSplit("the held-out texts")
+        given = None if self.test == "auto" else FileSplit("the held-out texts")
         if not isinstance(chosen, float):
             with errors.collecting():
-                test = TextSplit.find(folder, chosen, TEST)
-        train = errors.also(lambda: TextSplit.find(folder, self.train, TRAIN, [file.source for file in test.files]))
+                given = find_test_files(folder, chosen, SUFFIXES, self.splits_by_name)
+        train, test = errors.also(lambda: find_splits(folder, self.train, TRAIN, SUFFIXES, given, self.splits_by_name))
         if train.clients and self.client is not None:
             remark = f"data.dataset.client = {self.client!r} is not used, as each file is one client"
             train = replace(train, remarks=(*train.remarks, remark))
-        are_lists = isinstance(self.train, list) and isinstance(chosen, list)
-        owners = _match_clients(train.clients, test.clients, are_lists)
-        test = replace(test, files=tuple(replace(file, client=owners.get(file.client, "")) for file in test.files))
-        share = chosen if isinstance(chosen, float) else None
+        share = chosen if isinstance(chosen, float) and not test.files else None
         return TextFiles(train, test, share, None if train.clients else self.client, column)
 
     def default_test(self, folder: Path) -> float | str:
         """Return the test file that belongs to the default `train`, or a fraction for any other data."""
         return BANKING77_TEST if conditions.is_part_of_banking77(self.train) else TEST_SHARE
-
-
-def _match_clients(clients: Sequence[str], test_names: Sequence[str], are_lists: bool) -> dict[str, str]:
-    """Return the client of each test file: by its name, by what distinguishes the names, or by its place in a list.
-
-    >>> _match_clients(["train_1", "train_10", "train_2"], ["test_2", "test_1", "test_10"], are_lists=False)
-    {'test_2': 'train_2', 'test_1': 'train_1', 'test_10': 'train_10'}
-    """
-    if not clients or {*clients} & {*test_names}:
-        return {name: name for name in test_names if name in clients}
-    client_by_core = dict(zip(_cores(clients), clients, strict=True))
-    test_cores = _cores(test_names)
-    if len(client_by_core) == len(clients) and {*test_cores} <= client_by_core.keys():
-        return {name: client_by_core[core] for name, core in zip(test_names, test_cores, strict=True)}
-    return dict(zip(test_names, clients, strict=True)) if are_lists and len(clients) == len(test_names) else {}
-
-
-def _cores(names: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return the words and numbers of each name, without those words that all names share."""
-    parts = [re.findall(r"[^\W\d_]+|\d+", name) for name in names]
-    shared = {part for own in parts[:1] for part in own if all(part in others for others in parts)}
-    return [tuple(part for part in own if part.isdecimal() or part not in shared) for own in parts]
 
 
 def _natural_order(name: str) -> tuple[list[int | str], str]:

@@ -6,7 +6,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, compress
+from itertools import accumulate, chain, compress, pairwise
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -25,6 +25,7 @@ from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
+from fedgen.data.language.class_labels import declared_classes, join_classes
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import TextFiles, TextSource
 from fedgen.data.targets import checked_class_indices, labels_as_read
@@ -174,6 +175,9 @@ class Sentences(TextSource):
     def for_regression(self) -> Source:
         return replace(self, kind="numbers") if self.kind == "auto" else self
 
+    def has_numeric_targets(self, folder: Path) -> bool:
+        return self.kind == "numbers"
+
     def dataset(self, folder: Path, name: str, encode: Callable[[list[str], list[str]], Sequence[Tensor]]) -> Dataset:
         """Build the data set from `encode(training texts, test texts)`. All file errors are reported together."""
         return self.encoded(self.find_files(folder), name, lambda training, test: encode(training[0], test[0]))
@@ -182,12 +186,18 @@ class Sentences(TextSource):
         """Build the data set like `dataset`, where `encode` gets all columns of texts of each split."""
         read = TextColumns.read(files, self.columns, self.reading, has_labels=True)
         texts, cells, *further_texts = read.cells
-        labels = np.array(cells)
         is_regression = self.kind == "numbers"
+        class_names: Mapping[str, str] = {}
+        declared = [declared_classes(file, self.label) for file in (*files.train.files, *files.test.files)]
+        if any(declared) and not is_regression:
+            by_file = [cells[start:end] for start, end in pairwise(accumulate(read.file_rows, initial=0))]
+            cells, class_names = join_classes([*zip(by_file, declared, strict=True)])
+        labels = np.array(cells)
         if is_regression and (wrong := next((cell for cell in cells if not number(cell)), None)) is not None:
             raise SettingError(
                 f"column {self.label!r} has {wrong!r} for the text {texts[cells.index(wrong)]!r:.40}, and a "
-                "regression needs numbers; correct it, or name another column as data.dataset.label"
+                "regression needs numbers; correct it, name another column as data.dataset.label, or set "
+                'data.dataset.kind = "classes"'
             )
         facts = files.hold_out(read.facts, None if is_regression else labels)
         splits = ~facts.is_test, facts.is_test
@@ -197,6 +207,7 @@ class Sentences(TextSource):
         else:
             where = f"{files.train.name} with {files.test.name}"
             classes, y, test_y = self._number_classes(labels[splits[0]], labels[splits[1]], where)
+            classes = tuple(class_names.get(number, number) for number in classes)
         x, test_x = encode(*([[*compress(column, split)] for column in (texts, *further_texts)] for split in splits))
         kind: TargetKind = "numbers" if is_regression else "classes"
         dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=read.remarks)
@@ -206,7 +217,7 @@ class Sentences(TextSource):
 
     def _number_classes(self, training: Array, test: Array, where: str) -> tuple[tuple[str, ...], Tensor, Tensor]:
         """Return the names of the classes, and the class indices of both splits."""
-        known = checked_class_indices(training, test, where, 'model.loss = "mean_squared_error"')
+        known = checked_class_indices(training, test, where, 'data.dataset.kind = "numbers" and a regression loss')
         classes, (y, test_y) = labels_as_read(self.reading, known, training, test)
         if not (ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes)):
             return classes, y, test_y

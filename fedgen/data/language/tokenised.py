@@ -16,10 +16,11 @@ from torch import Tensor
 from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
+from fedgen.data.client_files import FileSplit
 from fedgen.data.embedded.embeddings import build_component, pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.text_columns import TextColumns
-from fedgen.data.language.text_files import SampleFacts, TextSource, TextSplit
+from fedgen.data.language.text_files import SampleFacts, TextSource
 from fedgen.data.language.text_pairs import TokenPairs, encode_pairs
 from fedgen.data.language.texts import (
     LearnedTokenizer,
@@ -74,7 +75,7 @@ class Tokenised(Sentences):
         tokenizer = tokenizer_of(self.tokenizer, parameters)
         remarks: list[str] = []
 
-        def encode_split(split: TextSplit, texts: Texts) -> Tensor:
+        def encode_split(split: FileSplit, texts: Texts) -> Tensor:
             if self.text_pair is None:
                 rows = [*tokenizer.encode(texts[0], folder)]
                 x = pad_tokens(rows, self.length, tokenizer.padding)

@@ -16,9 +16,9 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.holdout import draw_test_mask
 from fedgen.data.torch_sets.records import TARGETS
-from fedgen.data.vision.image_folders import split_of
 from fedgen.errors import SettingError
 from fedgen.files.iterables import read_stream
+from fedgen.files.split_names import split_of
 
 TEST_SHARE = 0.2
 """The fraction of the training samples that becomes the test set, if none is given."""

@@ -13,13 +13,7 @@ from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.vision.image_decoding import visible, visible_names
 from fedgen.errors import SettingError
-
-SPLITS = {
-    "train": "train(ing|val)?",
-    "test": "test(ing)?",
-    "val": "val(id|idation)?|dev|eval(uation)?|h[eo]ld[-_ ]?out",
-}
-"""The usual names of each split, which may have a prefix and a suffix, as in `seg_train` and `val2017`."""
+from fedgen.files.split_names import SPLITS, split_of
 
 
 class ImageFile(NamedTuple):
@@ -68,12 +62,6 @@ def remarks_on_images(path: Path, listing: Listing) -> tuple[str, ...]:
         mixed = "is taken for a domain, and its images are divided at random; splits need both `train` and `test`"
         return (*remarks, Topic.SPLIT.warning(f"{path.name}: the folder {names[0]!r} {mixed}"))
     return remarks
-
-
-def split_of(name: str) -> str:
-    """Return the key of `SPLITS` that a name stands for, or ""."""
-    form = r"(.*[-_ ])?({})[-_ ]?(set|split|data|images?|imgs?|\d+)?"
-    return next((split for split, names in SPLITS.items() if re.fullmatch(form.format(names), name, re.I)), "")
 
 
 def _splits(folders: Sequence[Path]) -> list[list[Path]]:

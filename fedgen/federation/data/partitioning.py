@@ -30,6 +30,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.target_checks import check_target_types, partitions_by_column, partitions_by_rank, target_types
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.label_kinds import advise_on_kind
 from fedgen.streams import Streams
 
 
@@ -45,7 +46,8 @@ def check_partition(experiment: Experiment, dataset: Dataset) -> None:
             'data.label, or set data.partition = "iid"'
         )
     if not partitions_by_rank(experiment, dataset.targets):
-        check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets)
+        advice = advise_on_kind(experiment.data.dataset, dataset.kind)
+        check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets, advice)
 
 
 def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:

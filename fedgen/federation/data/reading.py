@@ -12,6 +12,7 @@ from pathlib import Path
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import GivenLabels
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.dataset import Source
@@ -28,6 +29,7 @@ from fedgen.files.iterables import limiting_streams
 from fedgen.files.reading_day import reading_on
 from fedgen.lazy_samples import is_random
 from fedgen.settings.experiment import Experiment, reading_day_for
+from fedgen.settings.label_kinds import WITH_KIND, advise_on_kind
 
 
 def read_dataset(experiment: Experiment) -> Dataset:
@@ -76,10 +78,13 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
     # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
     types_of_loss, *types_of_metrics = target_types_of_measures(experiment)
     dataset = resolve_kind(dataset, types_of_loss, *types_of_metrics)
+    has_derived_kind = experiment.data.dataset.params.get("kind") == "auto" and name in WITH_KIND
+    if has_derived_kind and dataset.kind == "numbers" and dataset.y.equal(dataset.y.round()):
+        dataset = replace(dataset, given_labels=GivenLabels())  # such as ratings, which partitions by class can divide
     # The user's module must match the numbering of the labels. A trial that has run it has already reported that.
     has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
     if has_untried_module or has_custom_networks(experiment):
-        dataset = _with_renumbering_note(dataset)
+        dataset = _with_renumbering_note(dataset, advise_on_kind(experiment.data.dataset, dataset.kind))
     return _apply_encoder(experiment, dataset, folder)
 
 
@@ -115,7 +120,7 @@ def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Da
         return encode_dataset(float32_dataset, encoding, experiment.data.dataset.model_dump(), folder)
 
 
-def _with_renumbering_note(dataset: Dataset) -> Dataset:
+def _with_renumbering_note(dataset: Dataset, advice: str) -> Dataset:
     """Add a note if a reader has replaced integer labels by their ranks, which the user's module then learns."""
     names = dataset.classes
     if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
@@ -123,5 +128,5 @@ def _with_renumbering_note(dataset: Dataset) -> Dataset:
     original_labels = [int(name) for name in names]
     if original_labels == list(range(len(names))):
         return dataset
-    remark = f"data.dataset {dataset.name!r}: the labels are renumbered from 0, so {describe_outputs(names)}"
+    remark = f"data.dataset {dataset.name!r}: the labels are renumbered from 0, so {describe_outputs(names)}{advice}"
     return replace(dataset, remarks=(*dataset.remarks, remark))

@@ -27,6 +27,8 @@ def pooled_note(federation: Federation) -> str:
     dataset = federation.dataset
     partition = federation.experiment.data.partition
     is_default = partition == DataSection().partition
+    if federation.experiment.data.clients == 1:  # which asks for pooling
+        return ""
     if dataset.is_per_client and partition.name not in ("natural", "file"):  # there is a data set for each client
         remedy = "leave out data.partition and data.clients"
     elif dataset.client is not None and is_default:  # there is one data set, which names each sample's client

@@ -137,9 +137,9 @@ def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> N
 
 
 @skipped_when_debugging(None)
-def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tensor) -> None:
+def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tensor, loss_advice: str = "") -> None:
     """Check that the loss and the metrics give one number per sample, or values that their `finish` can reduce."""
-    _check_per_sample(f"model.loss {section.loss_name!r}", model.loss, outputs, y)
+    _check_per_sample(f"model.loss {section.loss_name!r}", model.loss, outputs, y, loss_advice)
     for name, metric in model.metrics.items():
         if is_mean(metric):
             advice = "; compute a metric of the whole set in training.evaluate"

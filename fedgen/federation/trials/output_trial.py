@@ -21,9 +21,11 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.outputs import scale_by_values, seems_bounded
 from fedgen.evaluation.torch_losses import EXPECTED_SCALES, TorchLoss
 from fedgen.federation.measures import find_measure
+from fedgen.files.table import are_numbers
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.label_kinds import NUMBERS_ADVICE
 from fedgen.settings.sections import ModelSection
 
 AMPLIFICATION = 1000.0
@@ -47,6 +49,12 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
     return form_of(targets, outputs.shape[1:], target_shape, scale)
 
 
+def advise_on_numbers(dataset: Dataset) -> str:
+    """Return the end of a message that names `data.dataset.kind`, if a column of numbers was read as classes."""
+    has_label_column = dataset.intake is not None and dataset.intake.target
+    return NUMBERS_ADVICE if has_label_column and dataset.kind == "classes" and are_numbers(dataset.classes) else ""
+
+
 def _refuse_measures_of_logits(section: ModelSection, model: Model, dataset: Dataset, outputs: Tensor) -> None:
     measures = {f"model.loss {section.loss_name!r}": model.loss}
     measures |= {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
@@ -56,7 +64,7 @@ def _refuse_measures_of_logits(section: ModelSection, model: Model, dataset: Dat
             raise SettingError(
                 f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
                 f"{expected_outputs(dataset.targets, dataset.y.shape[1:])}; change the last layer, or "
-                f"{COMPUTE_LOSS_ADVICE}"
+                f"{COMPUTE_LOSS_ADVICE}{advise_on_numbers(dataset) if outputs[0].numel() == 1 else ''}"
             )
 
 

@@ -29,7 +29,7 @@ from fedgen.federation.trials.model_checks import (
     first_samples,
     try_forward,
 )
-from fedgen.federation.trials.output_trial import find_form
+from fedgen.federation.trials.output_trial import advise_on_numbers, find_form
 from fedgen.files.progress import say
 from fedgen.machine.memory import free_heap
 from fedgen.machine.random_generator import isolated_rng
@@ -85,7 +85,7 @@ def probe_model(
     outputs = try_forward(section, model, x[:2])
     form = find_form(section, model, dataset, outputs)
     model = adapt_measures(section, model, form, dataset)
-    check_measures(section, model, outputs, y[:2])
+    check_measures(section, model, outputs, y[:2], advise_on_numbers(dataset))
     model = probe_training(model, x, y).replace(form=form)
     _release_trial_modules(model)
     module_changes_itself = not model.changes_only_weights

@@ -131,7 +131,8 @@ def with_head(loader: str, folder: str, targets: Targets, outputs: int, keep: bo
     """Return a model with a head for these targets, the names of its new parameters, and the order of its outputs.
 
     A saved head is kept if its classes have the same names, in any order. It is also kept if it has as many outputs and
-    the classes of the model or of the data are only numbered, or if `keep` is set.
+    the classes of the model or of the data are only numbered, or if `keep` is set. Classes that the data number
+    themselves, such as 0 for "neg", count as only numbered unless the head has one of their names at another place.
     """
     known = from_folder("AutoConfig", folder).id2label
     order = class_order(known, targets.names)
@@ -143,9 +144,17 @@ def with_head(loader: str, folder: str, targets: Targets, outputs: int, keep: bo
     model, loading_info = from_folder(loader, folder, **settings)
     others = (each if isinstance(each, str) else each[0] for each in loading_info["mismatched_keys"])
     new = {*loading_info["missing_keys"], *others}
-    if not keep and order is None and have_names([*known.values()]) and have_names(targets.names):
+    are_numbered = not have_names([*known.values()]) or not have_names(targets.names) or _agree_in_order(known, targets)
+    if not keep and order is None and not are_numbered:
         new |= _renew_head(model, outputs, new)
     return model, sorted(new), order
+
+
+def _agree_in_order(known: Mapping[int, str], targets: Targets) -> bool:
+    """Return whether the data declare the order of their classes, and no name has another place in the head."""
+    places = {label.casefold(): int(place) for place, label in known.items()}
+    agree = (places.get(name.casefold(), place) == place for place, name in enumerate(targets.names))
+    return targets.has_declared_order and all(agree)
 
 
 def have_names(classes: Sequence[str]) -> bool:

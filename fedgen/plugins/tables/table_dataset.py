@@ -10,14 +10,15 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.client_files import FileSplit, find_test_files
 from fedgen.data.holdout import draw_test_mask
 from fedgen.data.targets import owner_indices
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import encode_names
-from fedgen.files.folders import locate
 from fedgen.files.table import CellTable, read_table
 from fedgen.plugins.tables.column_features import FeatureRows
 from fedgen.plugins.tables.column_kind import ReadingHints
@@ -25,8 +26,8 @@ from fedgen.plugins.tables.declared.declared_rows import rows_of
 from fedgen.plugins.tables.declared.declared_table import declared_table
 from fedgen.plugins.tables.declared.schema_file import Declaration
 from fedgen.plugins.tables.declared.schema_match import AgreedRoles, match_settings, with_kept_owners, without_constants
-from fedgen.plugins.tables.inference.cleaning import lost_owners, partition_columns, split_mask, with_test_file
-from fedgen.plugins.tables.inference.client_tables import ClientTables
+from fedgen.plugins.tables.inference.cleaning import lost_owners, partition_columns, split_mask
+from fedgen.plugins.tables.inference.client_tables import append_test_tables, read_training_tables
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings
 from fedgen.plugins.tables.inference.missing_value_codes import check_sentinels
 from fedgen.plugins.tables.inference.totals import samples_of
@@ -111,13 +112,23 @@ def with_test_rows(
     settings: TableSettings,
     folder: Path,
     read: Callable[[Path], CellTable],
+    files: FileSplit | None,
 ) -> tuple[CellTable, NDArray[np.bool_]]:
-    """Return all rows and the test mask from a column or a second file; an empty mask for a fraction."""
+    """Return all rows and the test mask from a column or the test files; an empty mask for a fraction.
+
+    `files` are those of `test`, if they have been found already.
+    """
     if isinstance(test, float):
         return table, np.zeros(len(table.places), np.bool_)
     if roles.test is not None:
         return table, split_mask(table, roles.test)
-    return with_test_file(table, test, folder, settings.path, (roles.label, *roles.features), read)
+    if files is None or not files.files:
+        try:
+            files = find_test_files(folder, test, registry.TABLES)
+        except SettingError as error:
+            raise SettingError(f"{error}; {settings.path} has no column of that name either") from error
+    both = append_test_tables(table, files, read, roles)
+    return both, np.arange(len(both.places)) >= len(table.places)
 
 
 @dataclass(frozen=True)
@@ -127,15 +138,13 @@ class DeclaredTable:
     settings: TableSettings
     declaration: Declaration
     folder: Path
+    test_files: FileSplit | None = None
 
-    def load(self, column: str = "", clients: ClientTables | None = None) -> Dataset:
-        """Load the data set, or the tables of `clients`, for a partition by `column`. Reports all errors together."""
+    def load(self, train: FileSplit, column: str = "") -> Dataset:
+        """Load the data set from its training files, for a partition by `column`. Reports all errors together."""
         errors = ErrorCollector()
-        if clients is None:
-            cells = self._read(locate(self.folder, self.settings.path, "data.dataset.path"), errors)
-        else:
-            owner = self.settings.client or self.declaration.head.client or "client"
-            cells = clients.read(lambda path, first: self._read(path, errors), owner, self.settings)
+        owner = self.settings.client or self.declaration.head.client or "client"
+        cells = read_training_tables(train, lambda path, first: self._read(path, errors), owner, self.settings)
         return errors.also(lambda: self.of(cells, column))
 
     def of(self, cells: CellTable, column: str = "") -> Dataset:
@@ -159,6 +168,7 @@ class DeclaredTable:
             settings,
             self.folder,
             lambda path: self._with_numbers(self._read(path), agreement, table),
+            self.test_files,
         )
         total = len(test)
         if settings.reader.extra_checks:

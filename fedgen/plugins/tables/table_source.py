@@ -9,6 +9,7 @@ its formulas, and errors such as #N/A are empty cells. A stored run reads its ta
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -18,10 +19,20 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
-from fedgen.data.client_files import ClientPaths, common_name
+from fedgen.data.client_files import (
+    KEY,
+    ClientPaths,
+    FileSplit,
+    Paths,
+    SplitsByName,
+    common_name,
+    find_splits,
+    find_test_files,
+)
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share
 from fedgen.errors import ErrorCollector, SettingError
@@ -33,6 +44,7 @@ from fedgen.plugins.tables import columns as kinds
 from fedgen.plugins.tables.column_features import FeatureRows, target_remarks
 from fedgen.plugins.tables.column_kind import ReadingHints
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn, read_declaration
+from fedgen.plugins.tables.declared.schema_match import agreed_label
 from fedgen.plugins.tables.drafting.draft import draft_of
 from fedgen.plugins.tables.inference.cleaning import (
     lost_owners,
@@ -42,7 +54,7 @@ from fedgen.plugins.tables.inference.cleaning import (
     usable_rows,
     without_blank_columns,
 )
-from fedgen.plugins.tables.inference.client_tables import ClientTables
+from fedgen.plugins.tables.inference.client_tables import read_training_tables
 from fedgen.plugins.tables.inference.column_roles import SHARE, Roles, TableSettings, roles_of
 from fedgen.plugins.tables.inference.first_reader import first_dataset, first_roles, first_table
 from fedgen.plugins.tables.inference.infer_columns import MissingValuePolicy, all_errors, features, note_unseen
@@ -58,7 +70,8 @@ from fedgen.plugins.tables.value_replacements import (
     with_same_numbers,
 )
 from fedgen.registry import register
-from fedgen.settings.history import Historical
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged, Historical
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 
@@ -70,17 +83,26 @@ class OwnTable(Source):
 
     x[s, d]: unscaled numbers (data.standardise scales them), and one-hot encoded categories.
     Equivalent cells, such as 3 and 3.0, are one category. Row identifiers are left out. With several files, or a
-    folder of them, each file is one client.
+    folder of them, each file is one client, or that client's test set if its name says so.
 
     Raises SettingError with the file, line and column of a cell that cannot be used.
     """
 
     path: ClientPaths = "table.csv"
     label: Annotated[str | None, Field(description="label column; default: the last column")] = None
-    kind: Annotated[Literal["classes", "numbers"], Field(description="type of the labels")] = "classes"
+    kind: Annotated[
+        Literal["auto", "classes", "numbers"],
+        Field(description="type of the labels; auto: numbers if model.loss is one of regression"),
+        DefaultChanged("0.8", before="classes", where=conditions.may_have_regression_loss),
+    ] = "auto"
     test: Annotated[
-        Share | str, Field(description="test set: a fraction, a file, or a column with the values train and test")
-    ] = SHARE
+        Share | Paths,
+        Field(
+            description="test set: a fraction, files like `path`, or a column with the values train and test; auto: "
+            "the test files beside those of `path`, or 0.2"
+        ),
+        DefaultChanged("0.8", before=SHARE, where=conditions.may_list_client_files),
+    ] = "auto"
     client: Annotated[
         str | None, Field(description="column that names each row's client; default: `client`, if it exists")
     ] = None
@@ -118,41 +140,67 @@ class OwnTable(Source):
         Field(description="version of the parsing rules; 1 to 4 reproduce older runs"),
         Historical(),
     ] = 5
+    splits_by_name: SplitsByName = True
 
     def load(self, folder: Path) -> Dataset:
         return self.load_for(folder, "")
 
+    def for_regression(self) -> Source:
+        return replace(self, kind="numbers") if self.kind == "auto" and self.schema is None else self
+
+    def has_numeric_targets(self, folder: Path) -> bool:
+        if self.schema is None:
+            return self.kind == "numbers"
+        _, kind = agreed_label(self.settings, self.declared(folder, self.schema).declaration)
+        return kind == "numbers"
+
     def count_clients(self, folder: Path) -> int:
-        clients = ClientTables.of(folder, self.path, self.test)
-        return len(clients.files) if clients else 0
+        train, _ = self._find_files(folder)
+        return len(train.clients)
+
+    def _find_files(self, folder: Path) -> tuple[FileSplit, FileSplit]:
+        """Return the training files and the test files."""
+        given = None if self.test == "auto" else FileSplit("the held-out rows")
+        if given and not isinstance(self.test, float):
+            # A text may name a column instead, which only reading the table shows.
+            with suppress(SettingError) if isinstance(self.test, str) else nullcontext():
+                given = find_test_files(folder, self.test, registry.TABLES)
+
+        def ends_like_test(file: Path) -> bool:
+            return Path(str(self.test)).parts[-2:] == file.parts[-2:]
+
+        is_test = None if self.splits_by_name else ends_like_test
+        return find_splits(folder, self.path, KEY, registry.TABLES, given, self.splits_by_name, is_test)
 
     def load_for(self, folder: Path, column: str) -> Dataset:
-        clients = ClientTables.of(folder, self.path, self.test)
+        train, test = self._find_files(folder)
+        source = self
+        if test.files and (self.test == "auto" or not isinstance(self.test, str)):
+            source = replace(self, test=test.files[0].name)  # which stands for all of them in messages
         with without_garbage_collection():
             if self.schema is not None:
-                dataset = self.declared(folder, self.schema).load(column, clients)
+                dataset = replace(source.declared(folder, self.schema), test_files=test).load(train, column)
             else:
-                dataset = self._load_undeclared(folder, column, clients)
-        return replace(dataset, is_per_client=True) if clients else dataset
+                dataset = source._load_undeclared(folder, column, train, test)
+        return replace(dataset, is_per_client=True) if train.clients else dataset
 
-    def _load_undeclared(self, folder: Path, column: str, clients: ClientTables | None) -> Dataset:
+    def _load_undeclared(self, folder: Path, column: str, train: FileSplit, test: FileSplit) -> Dataset:
         """Load a table without a schema file, inferring its columns from the cells."""
         errors = ErrorCollector()
-        file = partial(locate, folder, self.name, "data.dataset.path")
 
         def read(path: Path, like: CellTable | None = None) -> CellTable:
             return self._read(path, {column}, like, errors)
 
         try:
-            table = clients.read(read, self.client or "client", self.settings) if clients else read(file())
+            table = read_training_tables(train, read, self.client or "client", self.settings)
         except SettingError as error:  # a column can be parsed in two ways
             errors.add(error)
             raise errors.error from error
-        dataset = errors.also(lambda: self.of(table, folder, column))
-        if dataset.schema is None or clients:  # reading 1 has no schema, and a draft needs a single file
+        dataset = errors.also(lambda: self.of(table, folder, column, test))
+        if dataset.schema is None or train.clients:  # reading 1 has no schema, and a draft needs a single file
             return dataset
         label = next(column.name for column in dataset.schema.columns if column.role == "target")
-        return replace(dataset, draft=partial(self.draft, file(), label))
+        return replace(dataset, draft=partial(self.draft, train.paths[0], label))
 
     @property
     def name(self) -> str:
@@ -167,14 +215,14 @@ class OwnTable(Source):
             raise SettingError("data.dataset.reading = 1 reads tables without a schema; leave one of them out")
         return DeclaredTable(self.settings, read_declaration(locate(folder, schema, "data.dataset.schema")), folder)
 
-    def of(self, table: CellTable, folder: Path, column: str = "") -> Dataset:
+    def of(self, table: CellTable, folder: Path, column: str = "", test_files: FileSplit | None = None) -> Dataset:
         """Build the data set from a parsed table, for a partition by `column`. All errors are reported together."""
         try:
-            return self._infer_dataset(table, folder, column)
+            return self._infer_dataset(table, folder, column, test_files)
         except SettingError as error:
             if not self.rules.parses_table_cells:
                 raise
-            parts = partial(self._with_test_rows, folder)
+            parts = partial(self._with_test_rows, folder, test_files)
             raise all_errors(error, table, self.settings, self._labels, parts) from error
 
     def draft(self, path: Path, label: str) -> str:
@@ -189,9 +237,9 @@ class OwnTable(Source):
         return TableSettings(
             path=self.name,
             label=self.label,
-            kind=self.kind,
+            kind="classes" if self.kind == "auto" else self.kind,
             client=self.client,
-            test=self.test if isinstance(self.test, str) else None,
+            test=self.test if isinstance(self.test, str) and self.test != "auto" else None,
             categorical=self.categorical,
             ignore=self.ignore,
             keep=self.keep,
@@ -232,12 +280,12 @@ class OwnTable(Source):
         hints = ReadingHints(self.settings.empty, self.decimal, like, self.settings.reader, same)
         return with_same_numbers(kinds.read(table, names, label_and_client, hints), table, same)
 
-    def _infer_dataset(self, table: CellTable, folder: Path, column: str) -> Dataset:
+    def _infer_dataset(self, table: CellTable, folder: Path, column: str, test_files: FileSplit | None) -> Dataset:
         """Assign roles, clean the rows, split off the test set and encode the features."""
         settings = self.settings
         roles = roles_of(table, settings) if self.rules.parses_table_cells else first_roles(table, settings)
         total = len(table.places)
-        table, test = self._with_test_rows(folder, table, roles)
+        table, test = self._with_test_rows(folder, test_files, table, roles)
         if settings.reader.extra_checks:
             roles = without_blank_columns(table, roles, ~test, settings.empty)
             table = with_sentinels(table, roles, settings.empty)
@@ -247,7 +295,7 @@ class OwnTable(Source):
         if dropped:
             table = table.select(used_rows)
             test = test[used_rows]
-        test_split = self.test if isinstance(self.test, float) else test
+        test_split = settings.share if settings.test is None else test
         if not self.rules.parses_table_cells:
             return first_dataset(table, roles, test_split, settings)
         table = unify_categories(without_sentinels(table, settings.empty), roles, test, self.missing, settings.empty)
@@ -284,9 +332,12 @@ class OwnTable(Source):
         lost = tuple(lost_owners(all_rows, table, roles, column, settings))
         return dataset_of(rows, roles, settings, test, total, lost, is_random=isinstance(test_split, float))
 
-    def _with_test_rows(self, folder: Path, table: CellTable, roles: Roles) -> tuple[CellTable, NDArray[np.bool_]]:
+    def _with_test_rows(
+        self, folder: Path, files: FileSplit | None, table: CellTable, roles: Roles
+    ) -> tuple[CellTable, NDArray[np.bool_]]:
         read = partial(self._read, like=table)
-        return with_test_rows(table, self.test, roles, self.settings, folder, read)
+        settings = self.settings
+        return with_test_rows(table, settings.test or settings.share, roles, settings, folder, read, files)
 
     def _labels(self, table: CellTable, name: str) -> Array:
         """Validate the labels, and return them as numbers if all are, or else as texts."""
@@ -295,7 +346,8 @@ class OwnTable(Source):
         if self.kind == "numbers":
             if first_text is not None:
                 raise SettingError(
-                    f"{table.place(first_text)}: column {name!r} has {cells[first_text]!r}; expected a number"
+                    f"{table.place(first_text)}: column {name!r} has {cells[first_text]!r}; expected a number, or "
+                    'data.dataset.kind = "classes"'
                 )
             return np.array([*map(float, cells)])
         exact_numbers = first_text is None and max(abs(float(cell)) for cell in cells) < EXACT

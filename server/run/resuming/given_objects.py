@@ -12,6 +12,7 @@ from fedgen.errors import SettingError
 from fedgen.files.keys import paths
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
+from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
 from fedgen.server.run.resuming.initial_weights import find_substitutes, finished_error
 from fedgen.server.run.resuming.object_values import find_changed_objects
 from fedgen.server.run.resuming.restoring import describe_restoring
@@ -66,6 +67,7 @@ def changes_in(
     first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
+    given = with_derived_as_begun(given, first, StoredRun(recorded.folder))
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
     now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))

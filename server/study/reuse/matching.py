@@ -96,6 +96,11 @@ class StoredRuns:
         tables = experiment.model_dump()
         swept_keys = list(result_affecting_settings(swept))
         earlier_tables = apply_history.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
+        if (dataset := earlier_tables["data"]["dataset"]) != tables["data"]["dataset"] and "splits_by_name" in dataset:
+            # The default clients, partition and metrics follow from how the data set is read.
+            experiment = experiment.replace(data={"dataset": dataset})
+            tables = experiment.model_dump()
+            earlier_tables = apply_history.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
         changed_tables = {name: table for name, table in earlier_tables.items() if table != tables[name]}
         return _replace_only(experiment, changed_tables)
 

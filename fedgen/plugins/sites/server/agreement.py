@@ -24,6 +24,7 @@ from fedgen.federation.data.label_counts import Holdings
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.defaults.resolve_auto import apply_suggestions, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset
+from fedgen.files.keys import get
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.plugins.sites.client.keys import public_key
 from fedgen.plugins.sites.client.offer import Offer, RunManifest
@@ -33,6 +34,7 @@ from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server import experiment_file
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, parse_experiment, with_values
+from fedgen.settings.label_kinds import WITH_KIND
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.version import __version__
 from fedgen.wire import bundle
@@ -78,12 +80,22 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
     )
 
 
-def own_samples(experiment: Experiment, file: SitesFile) -> Dataset:
-    """Load the server's test samples, which also define how sites read theirs, and its validation samples."""
-    test = _load_server_samples(experiment, file, "test", file.keys.test)
+def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None = None) -> Dataset:
+    """Load the server's test samples, which also define how sites read theirs, and its validation samples.
+
+    A run that has begun keeps the kind of labels of the offer that its sites have `accepted`.
+    """
+
+    def load(key: str, chosen: Choice) -> Dataset:
+        began_with_classes = accepted is not None and get(accepted.preparation, "targets.kind") == "classes"
+        if began_with_classes and chosen.name in WITH_KIND and chosen.params["kind"] == "auto":
+            chosen = Choice.model_validate({**chosen.model_dump(), "kind": "classes"})
+        return _load_server_samples(experiment, file, key, chosen)
+
+    test = load("test", file.keys.test)
     if file.keys.validation is None:
         return test
-    validation = _load_server_samples(experiment, file, "validation", file.keys.validation)
+    validation = load("validation", file.keys.validation)
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
     return replace(test, x=validation.test_x, y=validation.test_y)

@@ -142,7 +142,7 @@ def participation_of(folder: Path, experiment: Experiment) -> Participation:
             f"{file.path} names {', '.join(file.keys.names)}, and this run began with "
             f"{', '.join(roster.manifest.offer.names)}; start a new run for others"
         )
-    dataset = own_samples(experiment, file)
+    dataset = own_samples(experiment, file, roster.manifest.offer)
     offer = offer_of(experiment, dataset)
     if not _means_the_same(offer, roster.manifest.offer):  # sites must accept changes such as more rounds
         known = roster.manifest
@@ -177,7 +177,8 @@ def _means_the_same(offer: Offer, accepted: Offer) -> bool:
 def server_federation_of(folder: Path, experiment: Experiment) -> Federation:
     """Build the server's federation of an existing run from its own samples, without asking any site."""
     file = _file_of(experiment)
-    return Participation(file, own_samples(experiment, file), _roster(folder)).federation(experiment)
+    roster = _roster(folder)
+    return Participation(file, own_samples(experiment, file, roster.manifest.offer), roster).federation(experiment)
 
 
 def _roster(folder: Path) -> Roster:

@@ -72,7 +72,7 @@ def match_settings(settings: TableSettings, declaration: Declaration, known: Col
             f'data.dataset.missing = "{settings.missing}" is for all columns, and {declaration.path} says for each '
             "what becomes of missing values; leave it out, and set missing there"
         )
-    label, kind = _agreed_label(settings, declaration)
+    label, kind = agreed_label(settings, declaration)
     client = _agreed_client(settings, declaration, known)
     test = _agreed_test(settings, declaration)
     _agreed_value("decimal", settings.decimal, declaration.head.decimal, declaration)
@@ -82,7 +82,7 @@ def match_settings(settings: TableSettings, declaration: Declaration, known: Col
     return AgreedRoles(label, kind, client, settings.share if test is None else test, frozenset(ignored | only_roles))
 
 
-def _agreed_label(settings: TableSettings, declaration: Declaration) -> tuple[str, Kind]:
+def agreed_label(settings: TableSettings, declaration: Declaration) -> tuple[str, Kind]:
     """Return the column of the label, and the kind of its targets."""
     label = _agreed_value("label", _matching_name(settings.label, declaration), declaration.head.label, declaration)
     if label is None:

@@ -40,7 +40,7 @@ def describe_data(
         label=label,
         kind="classes" if is_classification else "numbers",
         client=client,
-        test=str(draft.roles["test"]) if "test" in draft.roles else OwnTable.test,
+        test=str(draft.roles["test"]) if "test" in draft.roles else "auto",
         missing="mark",
         ignore=tuple(name for name, (keys, _) in draft.columns.items() if keys.get("type") in LEFT_OUT),
         decimal=decimal,

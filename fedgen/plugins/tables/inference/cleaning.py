@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,9 +12,8 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, answers, reading, spellings
-from fedgen.files.folders import locate
 from fedgen.files.numerals import DIGIT, MANY
-from fedgen.files.table import CellTable, are_numbers, concat_tables, number
+from fedgen.files.table import CellTable, are_numbers, number
 from fedgen.files.toml_json import toml_value
 from fedgen.plugins.tables.inference.column_roles import ENTRY, Roles, TableSettings
 from fedgen.plugins.tables.schema import FILLED, OWN_CATEGORY, Missing, empty_line
@@ -187,18 +185,6 @@ def note_unparsed(names: Iterable[tuple[str, Collection[str]]], extra_checks: bo
 
 PARTS = {"train": False, "training": False, "0": False, "false": False, "test": True, "1": True, "true": True}
 """The lower-case values of a split column, and whether each marks a test row."""
-
-
-def with_test_file(
-    table: CellTable, name: str, folder: Path, path: str, needed: Sequence[str], read: Callable[[Path], CellTable]
-) -> tuple[CellTable, NDArray[np.bool_]]:
-    """Append the rows of the test file `name`, and return the table and its test mask."""
-    try:
-        file = locate(folder, name, "data.dataset.test")
-    except SettingError as error:
-        raise SettingError(f"{error}; {path} has no column of that name either") from error
-    both = concat_tables(table, read(file), needed=needed)
-    return both, np.arange(len(both.places)) >= len(table.places)
 
 
 def split_mask(table: CellTable, column: str) -> NDArray[np.bool_]:

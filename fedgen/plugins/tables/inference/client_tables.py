@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedgen import registry
 from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.data.client_files import KEY, ClientFiles
+from fedgen.data.client_files import FileSplit
 from fedgen.errors import SettingError
 from fedgen.files.categories import reading
 from fedgen.files.table import CellTable, concat_tables, matching_name
-from fedgen.plugins.tables.inference.column_roles import TableSettings, has_identifier_name
+from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings, has_identifier_name
 
 PANDAS_INDEX = re.compile(r"Unnamed: \d+")
 """The name that pandas gives to an index that it has written and read again."""
@@ -24,31 +23,49 @@ FEWEST_REPEATED = 5
 """The number of rows that two files must share for a note."""
 
 
-class ClientTables(ClientFiles):
-    """The table of each client."""
+def read_training_tables(
+    split: FileSplit, read: Callable[[Path, CellTable | None], CellTable], column: str, settings: TableSettings
+) -> CellTable:
+    """Read each file with read(path, the first table). If it is a client's, that name is stored in `column`."""
+    if not split.clients:
+        return _with_remarks(read(split.paths[0], None), split.remarks)
+    tables: list[CellTable] = []
+    remarks = split.remarks
+    for client, path in zip(split.clients, split.paths, strict=True):
+        table = read(path, tables[0] if tables else None)
+        if (client_column := matching_name(column, table.columns)) in table.columns:
+            remarks += (f"the column {client_column!r} is not used, as each file is one client",)
+        tables.append(_with_owner(table, column, client))
+    if ReadingRules(settings.reading).compares_client_files:
+        tables = _with_common_columns(tables, settings.ignore)
+    joined = _concatenate(tables)
+    remarks += (*joined.remarks, *_note_repeated_rows(joined, column, settings.ignore))
+    return replace(joined, remarks=tuple(dict.fromkeys(remarks)), file_rows=tuple(len(t.places) for t in tables))
 
-    @classmethod
-    def of(cls, folder: Path, path: str | Sequence[str] | Mapping[str, str], test: object) -> ClientTables | None:
-        """Find the tables that `path` stands for, except the `test` file. None for a single file."""
-        return cls.find(folder, path, KEY, registry.TABLES, lambda file: Path(str(test)).parts[-2:] == file.parts[-2:])
 
-    def read(
-        self, read: Callable[[Path, CellTable | None], CellTable], column: str, settings: TableSettings
-    ) -> CellTable:
-        """Read each file with read(path, the first table), and store its client's name in `column`."""
-        tables: list[CellTable] = []
-        remarks = self.remarks
-        for client, path in self.files.items():
-            table = read(path, tables[0] if tables else None)
-            if (client_column := matching_name(column, table.columns)) in table.columns:
-                remarks += (f"the column {client_column!r} is not used, as each file is one client",)
-            columns = {name: cells for name, cells in table.columns.items() if name != client_column}
-            tables.append(replace(table, columns={**columns, column: [client] * len(table.places)}))
-        if ReadingRules(settings.reading).compares_client_files:
-            tables = _with_common_columns(tables, settings.ignore)
-        joined = _concatenate(tables)
-        remarks += (*joined.remarks, *_note_repeated_rows(joined, column, settings.ignore))
-        return replace(joined, remarks=tuple(dict.fromkeys(remarks)), file_rows=tuple(len(t.places) for t in tables))
+def append_test_tables(
+    table: CellTable, split: FileSplit, read: Callable[[Path], CellTable], roles: Roles
+) -> CellTable:
+    """Append the rows of the test files. Those of a client's file get that client."""
+    head = replace(table.select([0]), remarks=(), warnings=())  # which gives a test table the same columns
+    tables = [table]
+    for file in split.files:
+        test = read(Path(file.source))
+        if file.client and roles.client is not None:
+            test = _with_owner(test, roles.client, file.client)
+        with_head = concat_tables(head, test, needed=(roles.label, *roles.features))
+        tables.append(with_head.select(range(1, len(with_head.places))))
+    return _with_remarks(_concatenate(tables), split.remarks)
+
+
+def _with_owner(table: CellTable, column: str, client: str) -> CellTable:
+    replaced = matching_name(column, table.columns)
+    columns = {name: cells for name, cells in table.columns.items() if name != replaced}
+    return replace(table, columns={**columns, column: [client] * len(table.places)})
+
+
+def _with_remarks(table: CellTable, remarks: Sequence[str]) -> CellTable:
+    return replace(table, remarks=tuple(dict.fromkeys((*table.remarks, *remarks)))) if remarks else table
 
 
 def _with_common_columns(tables: Sequence[CellTable], ignore: Collection[str]) -> list[CellTable]:

@@ -1,0 +1,35 @@
+"""The parameter `kind` of tables and texts, which says whether their labels are classes or numbers."""
+
+from __future__ import annotations
+
+import re
+
+from fedgen.settings.choice import Choice
+
+WITH_KIND = ("table", "text", "tokenised")
+"""The data sets that have the parameter."""
+
+CLASSES_ADVICE = '; if the labels are classes, set data.dataset.kind = "classes"'
+NUMBERS_ADVICE = '; if the labels are numbers to predict, set data.dataset.kind = "numbers"'
+
+TORCH_REGRESSION_LOSS = re.compile(
+    r"(torch\.nn[\w.]*|object):((MSE|L1|SmoothL1|Huber)Loss|(mse|l1|smooth_l1|huber)_loss)(-[0-9a-f]+)?"
+)
+"""The names that settings give to the classes, functions and objects of torch's losses of regression."""
+
+
+def is_regression_loss(name: object) -> bool:
+    """Return whether `model.loss` names a loss of regression. It needs neither torch nor the loss's object.
+
+    >>> [*map(is_regression_loss, ("huber", "torch.nn:L1Loss", "object:MSELoss-0123456789ab", "cross_entropy"))]
+    [True, True, True, False]
+    """
+    is_built_in = name in ("mean_squared_error", "absolute_error", "huber")
+    return is_built_in or bool(TORCH_REGRESSION_LOSS.fullmatch(str(name)))
+
+
+def advise_on_kind(dataset: Choice, kind: str) -> str:
+    """Return the end of a message that names `data.dataset.kind`, if fedgen has chosen this kind for the labels."""
+    if dataset.name not in WITH_KIND or dataset.params["kind"] != "auto" or dataset.params.get("schema"):
+        return ""
+    return CLASSES_ADVICE if kind == "numbers" else NUMBERS_ADVICE

@@ -1,0 +1,314 @@
+"""Tables and texts find their clients, splits and kind of labels by the same rules, and stored runs keep theirs."""
+
+import json
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+import fedgen
+from fedgen import Experiment, SettingError
+from fedgen.data.language.texts import Tokenizer
+from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
+from fedgen.plugins.sites.server.agreement import for_sites, own_samples
+from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
+
+READERS = ["table", "tokenised"]
+ROWS = 12
+DAYS = [1, 3, 14]
+
+
+class Numbers(Tokenizer):
+    def names(self, folder):
+        return tuple(map(str, range(200)))
+
+    def encode(self, texts, folder):
+        return ([int(text)] for text in texts)
+
+
+class Score(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+
+    def forward(self, x):
+        return super().forward(x[:, :1].float() / 100)
+
+
+@pytest.fixture
+def write(tmp_path):
+    """Write files whose rows are numbered through, so that a sample tells its file."""
+
+    def write_files(names):
+        for place, name in enumerate(names):
+            file = tmp_path / "data" / f"{name}.csv"
+            file.parent.mkdir(parents=True, exist_ok=True)
+            rows = [f"{place * ROWS + row},{DAYS[row % 3]}" for row in range(ROWS)]
+            file.write_text("\n".join(["text,category", *rows]))
+
+    return write_files
+
+
+@pytest.fixture(params=READERS)
+def experiment(request, tmp_path):
+    def create(files="data", model=(), data=(), training=(), **keys):
+        dataset = {"name": "table", "path": files, "label": "category"}
+        if request.param == "tokenised":
+            dataset = {"name": "tokenised", "train": files, "tokenizer": f"{__name__}:Numbers", "length": 2}
+        return Experiment(
+            data={"dataset": dataset | keys, "validation": 0.0, "standardise": False, **dict(data)},
+            model={"name": Score, **dict(model)},
+            training=dict(training),
+            federation={"rounds": 1},
+            runtime={"backend": "serial", "data_dir": str(tmp_path)},
+            tracking={"report": False},
+        )
+
+    return create
+
+
+def files_of(x, names):
+    return {names[int(number) // ROWS] for number in x[:, 0]}
+
+
+PAIRS = ["train_north", "train_south", "test_north", "test_south"]
+PAIRED = {"train_north": "test_north", "train_south": "test_south"}
+
+# The files, the settings, {training file: its test file}, and the test files without a client.
+LAYOUTS = {
+    "folder": (PAIRS, {}, PAIRED, []),
+    "pattern": (PAIRS, {"files": "data/*.csv"}, PAIRED, []),
+    "list": (PAIRS, {"files": [f"data/{name}.csv" for name in PAIRS]}, PAIRED, []),
+    "two patterns": (PAIRS, {"files": "data/train_*", "test": "data/test_*"}, PAIRED, []),
+    "one folder twice": (PAIRS, {"test": "data"}, PAIRED, []),
+    "two lists": (
+        ["a", "b", "c", "d"],
+        {"files": ["data/a.csv", "data/b.csv"], "test": ["data/d.csv", "data/c.csv"]},
+        {"a": "d", "b": "c"},
+        [],
+    ),
+    "two dictionaries": (
+        ["a", "b", "c"],
+        {"files": {"x": "data/a.csv", "y": "data/b.csv"}, "test": {"y": "data/c.csv"}},
+        {"a": None, "b": "c"},
+        [],
+    ),
+    "literal dictionary": (
+        ["train_a", "test_a"],
+        {"files": {"x": "data/train_a.csv", "y": "data/test_a.csv"}},
+        {"train_a": None, "test_a": None},
+        None,
+    ),
+    "any place": (
+        ["a-train", "TEST a", "site_training_2", "site_testing_2", "trainWest", "testWest", "train7", "test7"],
+        {},
+        {"a-train": "TEST a", "site_training_2": "site_testing_2", "trainWest": "testWest", "train7": "test7"},
+        [],
+    ),
+    "unmarked training": (["a", "a_test", "b"], {}, {"a": "a_test", "b": None}, []),
+    "some tests": (PAIRS[:3], {"test": "data/test_*"}, {"train_north": "test_north", "train_south": None}, []),
+    "folders of clients": (
+        ["a/train", "a/test", "b/train", "b/test"],
+        {"files": "data/*/*.csv"},
+        {"a/train": "a/test", "b/train": "b/test"},
+        [],
+    ),
+    "folders of splits": (
+        ["train/a", "test/a", "train/b"],
+        {"files": "data/*/*.csv"},
+        {"train/a": "test/a", "train/b": None},
+        [],
+    ),
+    "validation": (
+        ["a_train", "a_val", "a_test", "b_train", "b_dev"],
+        {},
+        {"a_train": "a_test", "b_train": "b_dev"},
+        [],
+    ),
+    "written test": ([*PAIRS, "other"], {"test": "data/other.csv"}, dict.fromkeys(PAIRED), ["other"]),
+    "lone val": (["train_a", "test_a", "val_verde"], {}, {"train_a": "test_a", "val_verde": None}, []),
+    "val as a name": (["train_val_verde", "test_val_verde"], {}, {"train_val_verde": "test_val_verde"}, []),
+    "no splits": (["test_lab", "contest", "val_verde"], {}, dict.fromkeys(["test_lab", "contest", "val_verde"]), None),
+    "only training": (["a_train", "b_train"], {}, {"a_train": None, "b_train": None}, None),
+}
+
+
+@pytest.mark.parametrize(("names", "keys", "clients", "shared_tests"), LAYOUTS.values(), ids=LAYOUTS)
+def test_files_become_clients_and_their_test_sets(experiment, write, names, keys, clients, shared_tests):
+    write(names)
+    created = experiment(**keys)
+    data = fedgen.load_data(created)
+    assert (created.data.clients, created.data.partition.name) == (len(clients), "natural")
+    found = {}
+    for client in range(len(data.clients)):
+        (training_file,) = files_of(data.x[data.client == client], names)
+        found[training_file] = (
+            set() if data.test_owner is None else files_of(data.test_x[data.test_owner == client], names)
+        )
+    if shared_tests is None:  # a fifth is held out
+        assert (found.keys(), len(data.test_y)) == (clients.keys(), round(0.2 * ROWS * len(names)))
+    else:
+        assert found == {name: {test} - {None} for name, test in clients.items()}
+        assert files_of(data.test_x, names) == {*clients.values(), *shared_tests} - {None}
+        assert len(data.y) == ROWS * len(clients)
+
+
+@pytest.mark.parametrize(
+    ("names", "refused"),
+    [
+        (["train_a", "train_b", "test_c"], "test_c"),
+        (["train_a", "test_a", "test"], "test.csv"),
+        (["train_a", "val_a", "val_b"], "val_b"),
+        (["a", "a_train", "a_test"], "a_test"),
+        (["a", "b_test"], "b_test"),
+    ],
+)
+def test_an_unmatched_test_file_is_refused(experiment, write, names, refused):
+    write(names)
+    with pytest.raises(SettingError, match=rf"{re.escape(refused)}.*data\.dataset\.test"):
+        fedgen.load_data(experiment())
+
+
+def test_a_plain_training_and_test_file_are_one_data_set(experiment, write):
+    write(names := ["train", "test", "validation"])
+    data = fedgen.load_data(experiment())
+    assert (files_of(data.x, names), files_of(data.test_x, names), data.clients) == ({"train"}, {"test"}, ())
+    assert "unused files: 'validation.csv'" in " ".join(data.remarks)
+
+
+def test_a_written_fraction_leaves_test_files_out(experiment, write):
+    write(PAIRS)
+    data = fedgen.load_data(experiment(test=0.25))
+    assert files_of(torch.cat([data.x, data.test_x]), PAIRS) == {*PAIRED}
+    assert "unused files: 'test_north.csv', 'test_south.csv'" in " ".join(data.remarks)
+
+
+def own_loss(outputs, targets):
+    return (outputs[:, 0] - targets) ** 2
+
+
+# The loss, the written kind, and the kind that results.
+TARGETS = [
+    ("cross_entropy", "auto", "classes"),
+    ("mean_squared_error", "auto", "numbers"),
+    ({"name": "torch.nn:HuberLoss", "delta": 2.0}, "auto", "numbers"),
+    (nn.MSELoss(), "auto", "numbers"),
+    (nn.SmoothL1Loss, "auto", "numbers"),
+    (nn.functional.l1_loss, "auto", "numbers"),
+    ("mean_squared_error", "classes", "classes"),
+    (own_loss, "auto", "classes"),
+    (own_loss, "numbers", "numbers"),
+]
+
+
+@pytest.mark.parametrize(("loss", "written", "kind"), TARGETS)
+def test_the_labels_and_the_defaults_follow_the_loss(experiment, write, loss, written, kind):
+    write(["all"])
+    created = experiment("data/all.csv", {"loss": loss}, kind=written)
+    found = fedgen.load_data(created).y.unique().tolist(), created.data.partition.name, created.model.metric_names
+    assert found == ((DAYS, "iid", ["r_squared"]) if kind == "numbers" else ([0, 1, 2], "dirichlet", ["accuracy"]))
+
+
+@pytest.mark.parametrize(
+    ("model", "kind"),
+    [
+        ({"loss": own_loss}, "numbers"),
+        ({"loss": own_loss, "metrics": ["r_squared"]}, "numbers"),
+        ({"loss": "huber", "metrics": ["accuracy"]}, "classes"),
+    ],
+)
+def test_a_refusal_names_the_kind(experiment, write, model, kind):
+    write(PAIRS)
+    with pytest.raises(SettingError, match=f'data.dataset.kind = "{kind}"'):
+        fedgen.check(experiment(model=model))
+
+
+def test_the_note_on_renumbered_labels_names_the_kind(experiment, write):
+    write(PAIRS)
+    data = fedgen.load_data(experiment(model={"loss": own_loss}))
+    assert 'data.dataset.kind = "numbers"' in " ".join(data.remarks)
+
+
+def test_a_partition_by_class_divides_whole_numbers(experiment, write):
+    write(["all"])
+    created = experiment(
+        "data/all.csv", {"loss": "huber"}, {"clients": 3, "partition": {"name": "classes", "per_client": 1}}
+    )
+    federation = Federation(created)
+    assert sorted(federation.dataset.y[shard].unique().item() for shard in federation.shards) == DAYS
+
+
+@pytest.mark.parametrize("data", [{}, {"partition": "natural", "clients": 2}])
+def test_one_client_pools_the_files(experiment, write, data):
+    write(PAIRS)
+    federation = Federation(experiment(model={"loss": "huber"}, data=data).replace(data={"clients": 1}))
+    assert [shard.tolist() for shard in federation.shards] == [[*range(2 * ROWS)]]
+    assert "pools" not in " ".join(notes(federation))
+
+
+def test_one_client_pools_index_lists(experiment, write):
+    write(PAIRS)
+    created = experiment(model={"loss": "huber"}, data={"partition": [[5, 1], [2]]}).replace(data={"clients": 1})
+    assert [shard.tolist() for shard in Federation(created).shards] == [[1, 2, 5]]
+
+
+@pytest.mark.parametrize(("keys", "held"), [({}, [{1, 3}, {3, 14}]), ({"by_value": False}, [{1, 14}, {3, 14}])])
+def test_shards_follow_a_column_of_numbers(experiment, write, keys, held):
+    write(PAIRS)
+    partition = {"name": "shards", "by": "category", "per_client": 1, **keys}
+    federation = Federation(experiment(model={"loss": "huber"}, data={"partition": partition}))
+    assert sorted(({*federation.dataset.y[shard].tolist()} for shard in federation.shards), key=min) == held
+
+
+def test_a_schema_gives_the_kind_and_takes_test_files(write, tmp_path):
+    write(PAIRS)
+    number = '{ type = "number", range = [0, 100] }'
+    (tmp_path / "schema.toml").write_text(f'label = "category"\n[columns]\ntext = {number}\ncategory = {number}\n')
+    dataset = {"name": "table", "path": "data", "schema": "schema.toml"}
+    keys = {"model": {"loss": own_loss}, "runtime": {"data_dir": str(tmp_path)}}
+    created = Experiment(data={"dataset": dataset}, **keys)
+    data = fedgen.load_data(created)
+    assert (data.clients, data.test_owner.bincount().tolist()) == (("north", "south"), [ROWS, ROWS])
+    assert (data.y.unique().tolist(), created.model.metric_names) == (DAYS, ["r_squared"])
+
+
+def make_earlier(folder: Path):
+    """Remove from a run what version 0.7 did not record."""
+    path = folder / "environment.json"
+    environment = json.loads(path.read_text())
+    new = {"label_ranks", "test_files_as_clients", 'data.dataset.kind was "classes"', "data.dataset.test was 0.2"}
+    for key in ("corrections", "changed_defaults"):
+        environment[key] = [name for name in environment[key] if name not in new]
+    path.write_text(json.dumps(environment))
+    for path in (folder / "experiment.toml", folder / "resolved.toml"):
+        path.write_text(re.sub(r"(, |\n)splits_by_name = false", "", path.read_text()))
+
+
+@pytest.mark.parametrize("data", [{}, {"partition": "iid", "clients": 3}])
+def test_a_stored_run_keeps_its_clients_and_labels_and_warns(experiment, write, tmp_path, data):
+    write(PAIRS)
+    script = experiment(model={"loss": "mean_squared_error", "metrics": ["absolute_error"]}, data=data)
+    is_table = script.data.dataset.name == "table"
+    earlier = {"splits_by_name": False, **({"kind": "classes", "test": 0.2} if is_table else {})}
+    as_stored = script.replace(data={"dataset": script.data.dataset.model_dump() | earlier})
+    assert as_stored.data.clients == data.get("clients", 4)
+    fedgen.run(as_stored, tmp_path / "run")
+    make_earlier(tmp_path / "run")
+    resumed = fedgen.run(script.replace(federation={"rounds": 2}), tmp_path / "run", resume=True)
+    assert resumed.metrics == fedgen.run(as_stored.replace(federation={"rounds": 2}), tmp_path / "whole").metrics
+    warnings = " ".join(resumed.warnings)
+    assert ("were trained on" in warnings, "their ranks" in warnings) == (True, is_table)
+
+
+def test_sites_are_never_pooled_and_keep_the_labels_of_their_run(write, tmp_path):
+    write(["all"])
+    keys = SitesKeys(names=["a", "b"], test={"name": "table", "path": "data/all.csv", "label": "category"})
+    file = SitesFile(tmp_path / "sites.toml", keys)
+    experiment = for_sites(Experiment(data={"clients": 1}, model={"loss": "huber"}), file)
+    assert (experiment.data.clients, experiment.data.dataset.name) == (2, "sites")
+    assert own_samples(experiment, file).kind == "numbers"
+    accepted = SimpleNamespace(preparation={"targets": {"kind": "classes"}})
+    assert own_samples(experiment, file, accepted).classes == ("1", "3", "14")
