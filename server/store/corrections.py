@@ -75,6 +75,11 @@ def _has_any(run: StoredRun, section: str, *keys: str) -> bool:
     return any(value and value != {"name": "none"} for value in values)
 
 
+def _had_patch_on_pairs(run: StoredRun) -> bool:
+    is_backdoor = _has_any(run, "byzantine", "attack.pattern")  # a parameter of all built-in backdoors
+    return is_backdoor and _has_any(run, "data", "dataset.text_pair") and not _has_any(run, "byzantine", "attack.raw")
+
+
 def _clips_more_than_updates(run: StoredRun) -> bool:
     is_client_level = get(run.config, "privacy.unit") != "sample" and _has_any(run, "privacy", "epsilon")
     has_further_parts = get(run.config, "training.method.name") in ("scaffold", "fedbn", "fedrep")
@@ -504,6 +509,11 @@ CORRECTIONS: tuple[Correction, ...] = (
     HEAD_BEFORE_NORM,
     LABEL_RANKS,
     TEST_FILES_AS_CLIENTS,
+    Correction(
+        "pair_trigger",
+        "the backdoor's trigger on sentence pairs was a patch behind the padding, which no text has",
+        _had_patch_on_pairs,
+    ),
 )
 """All corrections, oldest first."""
 

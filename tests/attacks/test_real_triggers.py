@@ -1,5 +1,7 @@
 """A data attack changes samples only into ones that a real input can have, or it is refused."""
 
+import json
+
 import numpy as np
 import pytest
 import torch
@@ -15,6 +17,7 @@ from fedgen.contracts import Attack
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.server.run.loop_choice import check_federation
+from fedgen.server.store.corrections import CORRECTED, faults_of
 
 # Embeddings
 
@@ -161,6 +164,17 @@ def test_words_in_a_full_pair_shorten_its_longer_text(at_start, folder):
         stamped = trigger.stamp(encode(first[: before[0]], second[: before[1]]))
         first, second = first[: after[0]], second[: after[1]]
         assert torch.equal(stamped, encode(words + first, second) if at_start else encode(first, second + words))
+
+
+@pytest.mark.transformers
+def test_an_earlier_run_with_a_backdoor_on_pairs_has_a_fault(folder, run_in):
+    result = run_in(attacked(folder, "pairs", "backdoor"))
+    assert faults_of(result.folder) == []
+    path = result.folder / "environment.json"
+    environment = json.loads(path.read_text())
+    environment[CORRECTED].remove("pair_trigger")
+    path.write_text(json.dumps(environment))
+    assert ["sentence pairs" in fault for fault in faults_of(result.folder)] == [True]
 
 
 def trigger_answer(sample, trigger=9, answer=10):  # the example of docs/howto/own-attack.md
