@@ -144,6 +144,7 @@ class Dataset:
         test_client: int64[s], each test sample's owner, if the clients have given test sets of their own.
         samples: For the kind "custom", the samples themselves; `x` and `test_x` then hold their numbers.
         given_labels: See `Targets.given`.
+        has_declared_order: See `Targets`.
         raw_test: A few test samples of a user's data set, if it was read for their own module.
         validation_client: int64[validation], each given validation sample's owner, or -1, if they came by client.
         declared_classes: The names that the data set declares, if a `target_transform` has made `classes` differ.
@@ -189,6 +190,7 @@ class Dataset:
     test_owner: Tensor | None = None
     file_order: FileOrder | None = None
     shuffles_evaluation: bool = False
+    has_declared_order: bool = False
     embedding_origin: EmbeddingOrigin | None = None
 
     def __post_init__(self) -> None:
@@ -302,7 +304,8 @@ class Dataset:
     @lazy_property
     def targets(self) -> Targets:
         """The kind and the classes of the targets."""
-        return Targets.of(self.kind, self.classes, self.y, self.given_labels)
+        targets = Targets.of(self.kind, self.classes, self.y, self.given_labels)
+        return replace(targets, has_declared_order=self.has_declared_order)
 
     @lazy_property
     def labelled(self) -> Dataset:

@@ -167,6 +167,7 @@ class Preparation:
             scaling=self.scaling,
             given_y=given,
             given_labels=self.targets.given,
+            has_declared_order=self.targets.has_declared_order,
         )
 
     def record(self) -> dict[str, Json]:

@@ -275,6 +275,14 @@ def test_a_schema_gives_the_kind_and_takes_test_files(write, tmp_path):
     assert (data.y.unique().tolist(), created.model.metric_names) == (DAYS, ["r_squared"])
 
 
+def test_an_encoded_table_has_the_labels_of_its_loss(write, tmp_path):
+    write(PAIRS)
+    table = {"name": "table", "path": "data", "label": "category"}
+    dataset = {"name": "encoded", "dataset": table, "encoder": "torch.nn:Identity"}
+    created = Experiment(data={"dataset": dataset}, model={"loss": "huber"}, runtime={"data_dir": str(tmp_path)})
+    assert (fedgen.load_data(created).y.unique().tolist(), created.model.metric_names) == (DAYS, ["r_squared"])
+
+
 def make_earlier(folder: Path):
     """Remove from a run what version 0.7 did not record."""
     path = folder / "environment.json"

@@ -50,6 +50,7 @@ from fedgen.lazy_samples import is_random
 from fedgen.machine.device import HOST
 from fedgen.registry import find, is_pretrained, parameters, register
 from fedgen.settings.history import Historical
+from fedgen.settings.label_kinds import WITH_KIND
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
 """The readings that were the default of these data sets when that of `encoded` was 2."""
@@ -89,6 +90,15 @@ class Encoded(Source):
 
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
+
+    def for_regression(self) -> Source:
+        table = {"name": self.dataset} if isinstance(self.dataset, str) else self.dataset
+        if table.get("name") not in WITH_KIND or (inner := self._inner()).for_regression() == inner:
+            return self
+        return replace(self, dataset={**table, "kind": "numbers"})
+
+    def has_numeric_targets(self, folder: Path) -> bool:
+        return bool(self._inner().has_numeric_targets(folder))
 
     def load(self, folder: Path) -> Dataset:
         encoding = Encoding(self.encoder, pin_revision(self.parameters, self.revision), self.norm)

@@ -211,6 +211,7 @@ class Sentences(TextSource):
         x, test_x = encode(*([[*compress(column, split)] for column in (texts, *further_texts)] for split in splits))
         kind: TargetKind = "numbers" if is_regression else "classes"
         dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=read.remarks)
+        dataset = replace(dataset, has_declared_order=bool(class_names))
         if is_regression and torch.equal(y, y.round()):  # such as ratings, which partitions by class can divide
             dataset = replace(dataset, given_labels=GivenLabels())
         return files.annotate(dataset, facts, self.reading)

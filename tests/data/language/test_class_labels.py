@@ -64,7 +64,7 @@ def test_clients_and_the_test_set_are_matched_by_name(classifier, other):
     assert (data.classes, data.y.tolist(), data.test_y.tolist()) == (("z", "a"), 2 * NUMBERS, NUMBERS)
 
 
-@pytest.mark.parametrize(("names", "order"), [(["good", "bad"], [1, 0]), (["bad", "good"], [0, 1])])
+@pytest.mark.parametrize(("names", "order"), [(["good", "bad"], [1, 0]), (["neg", "pos"], [0, 1])])
 def test_a_head_is_kept_and_ordered_by_name(classifier, names, order):
     expected = outputs_of(build(classifier, labelled()))[:, order]
     assert torch.equal(outputs_of(build(classifier, labelled(names))), expected)
