@@ -16,6 +16,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 import fedgen
+from fedgen.judging.copying_and_collapse import SEARCHED
 
 SAMPLES = 40
 
@@ -139,12 +140,15 @@ def run_counted(tables, rounds, folder, runtime):
 
 
 def check_cpu_passes(feature, files, folder, runtime):
-    """With twice the samples and rounds, GPUs get more samples, and CPUs do not."""
+    """With twice the samples and rounds, GPUs get more samples, and CPUs do not.
+
+    The last check of a GAN for copies draws a fixed number of samples on the coordinator.
+    """
     small, large = (
         run_counted(FEATURES[feature](files, scale), scale, folder / str(scale), runtime)[0] for scale in (1, 2)
     )
     assert large["cuda"] > small["cuda"] > 0
-    assert large["cpu"] <= small["cpu"] < SAMPLES
+    assert large["cpu"] <= small["cpu"] < (SEARCHED + 300 if feature.startswith("gan") else SAMPLES)
 
 
 def check_gpu_memory(form, files, folder, runtime):
