@@ -243,7 +243,7 @@ def test_resume_takes_equal_objects_and_refuses_others(tmp_path):
         "model.name": given(model=network(seed=1)),
         "model.name =": given(model=network(activation=nn.ReLU)),
         "data.dataset.name": given(dataset={"train": samples(2), "test": samples(1)}),
-        "aggregation.rule.name": given(factor=0.5),
+        "aggregation.rule: factor": given(factor=0.5),
         "training.epochs": given(training={"epochs": 3}),
     }.items():
         with pytest.raises(SettingError, match=key):
