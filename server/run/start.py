@@ -48,7 +48,12 @@ from fedgen.server.run.resuming.allowed_changes import (
 )
 from fedgen.server.run.resuming.code_changes import CurrentCode, compare_samples
 from fedgen.server.run.resuming.current_inputs import UsedFiles
-from fedgen.server.run.resuming.given_objects import changes_in, register_objects, substitutes_for
+from fedgen.server.run.resuming.given_objects import (
+    changes_in,
+    register_objects,
+    substitutes_for,
+    with_accepted_objects,
+)
 from fedgen.server.run.resuming.opened_files import OpenedFiles
 from fedgen.server.run.resuming.run_record import (
     Recorded,
@@ -260,6 +265,8 @@ def resume(
     substitutes = {} if experiment is None else substitutes_for(experiment, recorded)
     with initial_weights.standing_in(substitutes, recorded.folder), recorded.explaining_other_clients():
         new_settings = {} if experiment is None else changes_in(experiment, recorded, substitutes, accept_code)
+        if accept_code and experiment is not None:
+            recorded = with_accepted_objects(recorded, experiment)
         new_settings.update(overrides or {})
         if rounds is not None:
             new_settings["federation.rounds"] = rounds

@@ -123,6 +123,7 @@ class CodeIdentity:
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
         inputs: The files and environment variables that the code names; None in the records of versions up to 0.6.
         object_values: {reference of a Python object: {name of a text or number in it: its hash}}, when the run began.
+            None in the records of versions up to 0.7.
         packages: The versions of the installed packages that the code uses. A run stores them with the others.
         arguments: The command line without the program, which a run stores as its command.
 
@@ -145,7 +146,7 @@ class CodeIdentity:
     data_variables: str | None = None
     imports_late: bool = False
     inputs: NamedInputs | None = None
-    object_values: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    object_values: Mapping[str, Mapping[str, str]] | None = None
     packages: Mapping[str, str | None] = field(default_factory=dict)
     arguments: tuple[str, ...] = ()
     began: float = 0

@@ -12,7 +12,10 @@ from collections.abc import Iterable
 
 JOB_OR_HOST = r"\w*JOB_?ID|\w*HOSTNAME|HOST|\w*NODE_?(NAME|LIST|FILE)|\w+_(SUBMIT|O)_HOST|MASTER_(ADDR|PORT)"
 FOLDER = r"(\w+_)?TMPDIR|(LOCAL_?|SLURM_|JOB_|[LP])?SCRATCH(_?DIR)?|HOME|PWD|\w+_(SUBMIT_DIR|O_WORKDIR)|FEDGEN_DATA_DIR"
+
 TRACKED_RUN = "WANDB_RUN_ID"
+SHORTEST_RUN_ID = 8
+"""The length of a generated id. A shorter one, such as "3", may equal an array index or an option."""
 
 OF_MACHINE = re.compile(
     r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|VIRTUAL_ENV"
@@ -25,7 +28,9 @@ OF_MACHINE = re.compile(
 MAY_AFFECT_RESULTS = re.compile(
     r"ARRAY|RANK|(PROC|LOCAL|NODE|PMI_)ID|GTIDS|(NODE|TASK)NUM"  # indices
     r"|_SIZE|N(TASKS|PROCS|NODES)|NUM_(TASKS|NODES)|TASKS_PER|PBS_NP"  # their counts
-    r"|PYTHONHASHSEED|^LANG$|^FEDGEN_(?!\w+_DIR$)"  # the last two may be options of a script
+    r"|PYTHONHASHSEED|TF32"
+    # These may be options of a script, as USE_PROXY is.
+    r"|^LANG$|^FEDGEN_(?!\w+_DIR$)|^LD_(?!LIBRARY_PATH|PRELOAD)|(?i:^(?!(https?|ftp|all|no)_)\w+_proxy$)"
 )
 """Finds those of `OF_MACHINE` that still belong to the identity of a run."""
 
@@ -50,11 +55,12 @@ def describes_job(name: str) -> bool:
 class JobValues:
     """Replaces this job's id, host and folders by placeholders, so that values of different jobs become equal."""
 
-    def __init__(self, project_folders: Iterable[str], further_ids: Iterable[str] = ()) -> None:
-        words = {platform.node(), *further_ids}
+    def __init__(self, project_folders: Iterable[str], with_tracked_run: bool = False) -> None:
+        words = {platform.node()}
         folders = set(project_folders)
         for name, value in os.environ.items():
-            if re.fullmatch(JOB_OR_HOST, name):
+            is_run_id = with_tracked_run and name == TRACKED_RUN and len(value) >= SHORTEST_RUN_ID
+            if is_run_id or re.fullmatch(JOB_OR_HOST, name):
                 words.add(value)
             elif re.fullmatch(f"{FOLDER}|{POSSIBLE_FOLDER}", name) and os.path.isabs(value):
                 folders.add(os.path.normpath(value))

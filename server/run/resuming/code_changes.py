@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
-from fedgen.custom.analysis.job_environment import TRACKED_RUN, JobValues
+from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.reachable_code import find_reach
 from fedgen.custom.analysis.variable_hashes import Variables, variables_read_by
 from fedgen.custom.bugs import suppress_unless_bug
@@ -204,7 +204,10 @@ class CurrentCode:
         with_fields = {FIELD.sub("", name) for name in before if "." in name or "[" in name}
         # Up to version 0.6, a function that passed a variable on added its whole hash to those of the fields.
         hashed_whole = frozenset(before) - (with_fields if like and like.inputs else set())
-        variables = self._read_variables(names, move_of(place, folder), hashed_whole)
+        if like and like.object_values is None:  # up to version 0.7, the portable hashes covered a tracker's run id
+            variables = self._read_variables(names, move_of(place, folder), hashed_whole, with_tracked_run=False)
+        else:
+            variables = self._read_variables(names, move_of(place, folder), hashed_whole)
         if not variables.hashes:
             return {}
         return {
@@ -267,7 +270,9 @@ def _entry_points(names: Iterable[str]) -> Iterator[tuple[str, str | None]]:
             yield from sorted(each for each in find_reach([held.value], modules).variables if each[0] != MAIN_MODULE)
 
 
-def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: frozenset[str]) -> Variables:
+def _read_variables(
+    names: tuple[str, ...], move: Move | None, hashed_whole: frozenset[str], with_tracked_run: bool = True
+) -> Variables:
     roots = import_all(names) | patched_values(own_sources.custom_modules({"": names}))
     if not roots:
         return variables_read_by({})
@@ -275,7 +280,7 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
     project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
     moved_folder = (str(move.new), str(move.old)) if move else None
     modules = own_sources.ProjectModules()
-    job_values = JobValues(project_folders, further_ids=[os.environ.get(TRACKED_RUN, "")])
+    job_values = JobValues(project_folders, with_tracked_run)
     return _without_credentials(variables_read_by(roots, modules, moved_folder, hashed_whole, job_values))
 
 

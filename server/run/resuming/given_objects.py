@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
 from fedgen.basics.json_types import Table
@@ -24,6 +25,9 @@ from fedgen.settings.experiment import Experiment, parse_experiment
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
 READING = "data.dataset.reading"
+
+ACCEPTED_OBJECTS = "accepted_objects"
+"""In environment.json: the references of the objects that `accept_code` has let take the place of the run's own."""
 
 
 def register_objects(experiment: Experiment, resumed: Path | None = None) -> None:
@@ -54,6 +58,13 @@ def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.
     return substitutes
 
 
+def with_accepted_objects(recorded: Recorded, given: Experiment) -> Recorded:
+    """Note the objects that `changes_in` has accepted, so that the next start does not refuse them again."""
+    stored = recorded.code.object_values or {}
+    accepted = [held.reference for held in given.objects if not held.aliases.keys().isdisjoint(stored)]
+    return replace(recorded, environment={**recorded.environment, ACCEPTED_OBJECTS: accepted}) if accepted else recorded
+
+
 def changes_in(
     given: Experiment, recorded: Recorded, substituted: Collection[str] = (), accept_code: bool = False
 ) -> Table:
@@ -71,7 +82,7 @@ def changes_in(
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
     now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
-    changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values))
+    changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values or {}))
     now = objects.rename_references(now, {each.current: each.stored for each in changed_objects})
     changes = {
         key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
@@ -82,7 +93,7 @@ def changes_in(
     refused = [key for key in affecting if key not in ADJUSTABLE]
     if not refused:
         for each in changed_objects:
-            if not accept_code:
+            if not accept_code and each.current not in recorded.environment.get(ACCEPTED_OBJECTS, ()):
                 raise recorded.changed_code_error(each.describe("this run began"))
             each.accept()
         return changes

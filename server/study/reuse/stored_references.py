@@ -46,5 +46,5 @@ def _changed_objects(index: Index, settings: object) -> list[ChangedObject]:
         return []
     stored_values: dict[str, Mapping[str, str]] = {}
     for folder in begun_folders(index):
-        stored_values = {**StoredRun(folder).code.object_values, **stored_values}
+        stored_values = {**(StoredRun(folder).code.object_values or {}), **stored_values}
     return list(find_changed_objects(settings, common, stored_values))

@@ -220,10 +220,22 @@ def test_jobs_differ_only_by_indices_ranks_and_sizes(identity_of, monkeypatch, n
     assert bool(identities[0].changes_to(identities[1]).changed) == is_compared
 
 
-OF_ALLOCATION = ("SLURM_CPUS_PER_TASK", "SLURM_MEM_PER_NODE", "SLURM_JOB_PARTITION", "OMP_NUM_THREADS", "WANDB_RUN_ID")
+def test_an_array_index_counts_although_it_is_also_the_id_of_a_tracked_run(identity_of, monkeypatch):
+    identities = []
+    for index in "12":
+        monkeypatch.setenv("WANDB_RUN_ID", index)
+        identities.append(identity_of({"lab.py": f"FOLD = {index}\n{RULE}FOLD"}))
+    assert identities[0].changes_to(identities[1]).changed == {"lab.FOLD"}
+
+
+OF_ALLOCATION = (
+    *("SLURM_CPUS_PER_TASK", "SLURM_MEM_PER_NODE", "SLURM_JOB_PARTITION", "OMP_NUM_THREADS", "WANDB_RUN_ID"),
+    *("https_proxy", "NO_PROXY", "LD_LIBRARY_PATH"),
+)
 OF_RESULT = (
     *("SLURM_ARRAY_TASK_COUNT", "SLURM_NTASKS", "SLURM_JOB_NUM_NODES", "SLURM_LOCALID", "PBS_ARRAY_INDEX", "PMI_SIZE"),
     *("LOCAL_RANK", "LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PYTHONHASHSEED", "LANG"),
+    *("USE_PROXY", "LD_STEPS", "NVIDIA_TF32_OVERRIDE"),
 )
 
 

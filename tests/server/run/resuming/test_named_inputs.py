@@ -373,6 +373,16 @@ def test_a_record_of_version_0_7_has_only_guesses(start, monkeypatch):
     assert warning.startswith("scale.txt:")
 
 
+def test_a_record_of_version_0_7_with_the_id_of_a_tracked_run_suits_another_job(start, monkeypatch):
+    source = f"TAG = os.environ['WANDB_RUN_ID'] + '/' + os.environ['SLURM_JOB_ID']\n{RULE}TAG"
+    monkeypatch.setenv("WANDB_RUN_ID", "k3x9a1bc")
+    monkeypatch.setenv("SLURM_JOB_ID", "7101")
+    with patch("fedgen.custom.analysis.job_environment.TRACKED_RUN", "UNKNOWN"):
+        before = replace(stored(identity(start(source))), object_values=None)
+    monkeypatch.setenv("SLURM_JOB_ID", "7102")
+    assert before.changes_to(CurrentCode().identity(start(source), Path("runs", "a"), like=before)) == CodeChanges()
+
+
 @pytest.fixture
 def study(start, monkeypatch):
     """study(source, files) returns the ids of the runs of a script's study, and the study."""
@@ -422,6 +432,11 @@ def test_a_timestamped_folder_is_named_and_can_be_accepted(start, study, case):
     with pytest.raises(SettingError, match=r"\bout: .*accept_code=True"):
         run(start(second, rounds=2), "runs/a", resume=True)
     assert resume("runs/a", experiment=start(second, rounds=2), accept_code=True).sha256 == whole.sha256
+    assert run(start(second, rounds=2), "runs/a", resume=True).sha256 == whole.sha256
+    run(start(second, rounds=3), "runs/a", resume=True)
+    for other in (first, second.replace("1300", "1400"), second.replace("mean(0)", "sum(0)")):
+        with pytest.raises(SettingError, match="accept_code=True"):
+            run(start(other, rounds=4), "runs/a", resume=True)
     ids, _ = study(first)
     with pytest.raises(SettingError, match=r"\bout: .*accept_code=True"):
         study(second)
