@@ -153,7 +153,8 @@ class Backdoor(BaseAttack):
         if self.words is not None and (form is None or form.intake is None):
             self._refuse(f"words = {self.words!r} needs data.dataset 'tokenised' and raw = false; leave it out")
         has_pixels = run_info.token_format is None and (run_info.table is None or self.raw)
-        if not has_pixels and (self.pattern != "square" or self.margin):
+        is_pair = run_info.token_format is not None and len(shape) == 2  # only a new run refuses a pattern on these
+        if not (has_pixels or is_pair) and (self.pattern != "square" or self.margin):
             setting = f"margin = {self.margin}" if self.pattern == "square" else f"pattern = {self.pattern!r}"
             self._refuse(f"{setting} needs images or vectors, not tokens or a table; leave it out")
         if form is not None:
@@ -173,7 +174,7 @@ class Backdoor(BaseAttack):
 
     @property
     def adapts(self) -> bool:
-        return self.pattern == "optimized"
+        return self.pattern == "optimized" and not isinstance(self.trigger, Words)
 
     def adapted(self, model: GlobalModel) -> Backdoor:
         attack = replace(self)

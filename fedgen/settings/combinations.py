@@ -540,6 +540,7 @@ TABLE: tuple[Combination, ...] = (
          "leave it out, or transform both together in training.fit"),
         (f.CHANGES_EMBEDDINGS, f.EMBEDDINGS, "the attack changes these, and no text or image has the changed features",
          "put the encoder into the model, or set the attack's raw = true if it is meant for embeddings"),
+        (f.PIXEL_TRIGGER, f.TOKENS, "the trigger is words", "leave `pattern` and `margin` out"),
         (part_is("byzantine.attack", "augmented"), f.TOKENS, "it warps images", "choose another attack"),
         (f.GGEUR, f.UNLABELLED, "it models the samples of each class", "remove these samples, or leave {them} out"),
         (f.USES_LOSSES, f.FLOWER, "fedgen cannot compute losses on the data that a Flower app loads", _UNIFORM),

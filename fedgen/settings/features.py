@@ -434,6 +434,12 @@ def _changes_embeddings(setup: ExperimentSetup) -> bool:
     return bool(attack.changes_inputs(dataset.test_x[:], dataset.test_y))
 
 
+def _has_pixel_trigger(setup: ExperimentSetup) -> bool:
+    attack = setup.built("attack")
+    is_backdoor = isinstance(attack, registry.declared_class("attack", "backdoor"))
+    return is_backdoor and not attack.raw and (attack.pattern != "square" or attack.margin > 0)
+
+
 def _find_nonlinear_rule(setup: ExperimentSetup) -> FeatureMatch | None:
     key = "aggregation.rule"
     if setup.attribute(key, "replaces_sum"):
@@ -459,6 +465,7 @@ ADAPTIVE_ATTACK = feature(
     "byzantine.attack",
 )
 CHANGES_EMBEDDINGS = feature("a custom attack that changes the inputs", _changes_embeddings, "byzantine.attack")
+PIXEL_TRIGGER = feature("a backdoor with a `pattern` or `margin`", _has_pixel_trigger, "byzantine.attack")
 EMBEDDINGS = feature("the embeddings of a frozen encoder", lambda s: s.built("run_info").embedded)
 TOKENS = feature("tokens, such as those of sentence pairs", lambda s: s.built("run_info").token_format)
 GRADIENT_ATTACK = part_is("byzantine.attack", "gradient_ascent") | feature(

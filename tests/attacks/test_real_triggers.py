@@ -177,6 +177,17 @@ def test_an_earlier_run_with_a_backdoor_on_pairs_has_a_fault(folder, run_in):
     assert ["sentence pairs" in fault for fault in faults_of(result.folder)] == [True]
 
 
+@pytest.mark.transformers
+@pytest.mark.parametrize("setting", [{"pattern": "optimized"}, {"pattern": "checkerboard"}, {"margin": 1}])
+def test_only_a_new_run_refuses_a_pattern_on_pairs(setting, folder):
+    experiment = attacked(folder, "pairs", {"name": "backdoor", **setting})
+    stored = check_federation(experiment).attack
+    assert stored.trigger.tokens == check_federation(attacked(folder, "pairs", "backdoor")).attack.trigger.tokens
+    assert not stored.adapts
+    with pytest.raises(SettingError, match="pattern"):
+        check_federation(experiment, begins=True)
+
+
 def trigger_answer(sample, trigger=9, answer=10):  # the example of docs/howto/own-attack.md
     x, y = sample
     first = int((y != -100).nonzero()[0])
