@@ -22,6 +22,7 @@ from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.targets import name_indices, owner_indices, owners_as_read
 from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.folders import RECEIVED
 from fedgen.files.record_files import Placed, read_records
 from fedgen.settings import conditions
 from fedgen.settings.conditions import BANKING77_TEST
@@ -180,7 +181,9 @@ class TextSource(Source):
                     f"and the other as {TEST}"
                 )
         errors = ErrorCollector()
-        chosen = self.default_test(folder) if self.test == "auto" else self.test
+        # A worker may have received the coordinator's file for "auto", which `locate` then returns.
+        needs_default = self.test == "auto" and (TEST, "auto") not in RECEIVED
+        chosen = self.default_test(folder) if needs_default else self.test
         given = None if self.test == "auto" else FileSplit("the held-out texts")
         if not isinstance(chosen, float):
             with errors.collecting():

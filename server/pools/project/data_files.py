@@ -7,15 +7,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 from fedgen import registry
 from fedgen.clients.project.files import InputFile, hash_file
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom import objects
 from fedgen.custom.origin import is_pretrained_model
+from fedgen.data.client_files import TEST
 from fedgen.data.hub_models import HubSnapshot, origin_of
+from fedgen.data.language.text_files import TextSource
 from fedgen.data.loaded_revision import loaded_snapshot
 from fedgen.errors import SettingError
+from fedgen.federation.data.reading import build_source
 from fedgen.files.folders import DATA_FILES, MODEL_FILES, data_folder, expand_pattern, locate
 from fedgen.files.workbook import file_of
 from fedgen.server.pools.project import credentials
@@ -23,7 +27,7 @@ from fedgen.server.pools.project.files import FEW_FILES, SIZE_LIMIT_BYTES, SMALL
 from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.settings.experiment import Experiment
 
-FILE_KEYS = ("files", "path", "schema", "test", "trace", "train", "validation")
+FILE_KEYS = ("path", "schema", "test", "trace", "train", "validation")
 """The parameters of built-in components that name files, folders or patterns."""
 
 TOKENIZER_FILES = (
@@ -32,8 +36,10 @@ TOKENIZER_FILES = (
 )
 """The files of a model from which transformers loads its tokenizer or image processor."""
 
-TOO_LARGE = "it exceeds the size limit for data"
+TOO_LARGE = f"it exceeds the size limit for data, or has more than {FEW_FILES:,} files"
 """Unlike the limit for what code names, this gives no warning, as large data is usually on the nodes."""
+
+IN_OBJECT = "the model object has its weights"
 
 
 class StaysBehind(Exception):
@@ -46,10 +52,14 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
     selection = _DataSelection(snapshot, experiment.runtime.send, [folder, Path.cwd(), *registry.search_folders()])
     inputs, paths, left_out = {}, {}, {}
     patterns: dict[str, list[str]] = {}
-    for name in dict.fromkeys(_file_names(experiment.model_dump(include={"data", "virtual_time"}))):
+    names = dict.fromkeys(_file_names(experiment.model_dump(include={"data", "virtual_time"})))
+    for key, name in [*((DATA_FILES, name) for name in names), (TEST, "auto")]:
         try:
             matches = expand_pattern(folder, name, key="")
-            places = {each: _absolute(locate(folder, each, key="")) for each in matches or [name]}
+            if key == TEST:
+                places = _default_test_file(experiment, folder)
+            else:
+                places = {each: _absolute(locate(folder, each, key="")) for each in matches or [name]}
             groups = dict(zip(places, selection.select([*map(file_of, places.values())]), strict=True))
         except (SettingError, OSError):  # it names no file, or the run reports that
             continue
@@ -61,17 +71,29 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
             continue  # a node finds them in its copy of the working directory
         patterns |= {name: matches} if matches else {}
         for each, files in groups.items():
-            inputs[DATA_FILES, each] = [InputFile(path, hash_file(path)) for path in files]
-            paths[DATA_FILES, each] = places[each]
-    return replace(_with_inputs(snapshot, inputs, paths), patterns=patterns, left_out={**snapshot.left_out, **left_out})
+            inputs[key, each] = [InputFile(path, hash_file(path)) for path in files]
+            paths[key, each] = places[each]
+    return _with_inputs(replace(snapshot, patterns=patterns, left_out={**snapshot.left_out, **left_out}), inputs, paths)
 
 
 def _file_names(settings: Mapping[str, object]) -> Iterator[str]:
     for key, value in settings.items():
         if key in FILE_KEYS:
             yield from strings_in_settings(value)
+        elif key == "files":  # of the tokenizer "byte_pairs", each as FILE:COLUMN
+            yield from (name.rpartition(":")[0] or name for name in strings_in_settings(value))
         elif isinstance(value, Mapping):
             yield from _file_names(value)
+
+
+def _default_test_file(experiment: Experiment, folder: Path) -> dict[str, Path]:
+    """Return {"auto": the file} if `test = "auto"` stands for a file beside the training texts."""
+    dataset = experiment.data.dataset
+    has_default = dataset.params.get("test") == "auto"
+    if not (has_default and issubclass(registry.declared_class("dataset", dataset.name), TextSource)):
+        return {}
+    chosen = cast(TextSource, build_source(experiment)).default_test(folder)
+    return {"auto": _absolute(locate(folder, chosen, key=""))} if isinstance(chosen, str) else {}
 
 
 def _absolute(path: Path) -> Path:
@@ -112,8 +134,9 @@ class _DataSelection:
         """Return the bytes that a file adds to the snapshot. Raises StaysBehind."""
         if path in self._project.files:
             return 0
-        top = max((top for top in self._tops if top in path.parents), key=lambda top: len(top.parts), default=None)
-        for part in (path, *(folder for folder in path.parents if top in folder.parents)):
+        # The project itself, or the data directory, may lie in a hidden folder.
+        folders = (folder for folder in path.parents if not any(top.is_relative_to(folder) for top in self._tops))
+        for part in (path, *folders):
             if self._project.is_excluded(part) and part in self._project.left_out:
                 raise StaysBehind(self._project.left_out[part])
         if path.stat().st_size > SMALL_BYTES:
@@ -141,6 +164,8 @@ def with_model_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Proje
     for setting, folder in paths.items():
         files = {path for pattern in TOKENIZER_FILES for path in folder.glob(pattern) if path.is_file()}
         inputs[setting] = [InputFile(path, hash_file(path)) for path in sorted(files)]
+    if origin and (home := str(_absolute(Path(origin)))) in snapshot.left_out:  # its size needs no warning
+        snapshot = replace(snapshot, left_out={**snapshot.left_out, home: IN_OBJECT})
     return _with_inputs(snapshot, inputs, paths)
 
 
@@ -148,4 +173,12 @@ def _with_inputs(
     snapshot: ProjectSnapshot, inputs: Mapping[tuple[str, str], list[InputFile]], paths: Mapping[tuple[str, str], Path]
 ) -> ProjectSnapshot:
     inputs = {setting: files for setting, files in inputs.items() if files}
-    return replace(snapshot, inputs={**snapshot.inputs, **inputs}, input_paths={**snapshot.input_paths, **paths})
+    sent = {str(file.path) for files in inputs.values() for file in files}
+    sent |= {str(paths[setting]) for setting in inputs if setting[0] != MODEL_FILES}  # also whole folders
+    return replace(
+        snapshot,
+        inputs={**snapshot.inputs, **inputs},
+        input_paths={**snapshot.input_paths, **paths},
+        left_out={name: reason for name, reason in snapshot.left_out.items() if name not in sent},
+        missed=[name for name in snapshot.missed if name not in sent],
+    )

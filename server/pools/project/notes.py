@@ -25,7 +25,7 @@ def describe_snapshot(snapshot: ProjectSnapshot) -> Iterator[str]:
     values = (each for each in snapshot.variables if each.members is None and not each.path[-1].startswith("__"))
     sent = [each for each in values if each.pickled is not None]
     groups: dict[str, Iterable[object]] = {
-        SENT_FILES: sorted([*snapshot.files, *(file.path for file in inputs)]),
+        SENT_FILES: sorted({*snapshot.files, *(file.path for file in inputs)}),
         "variables that travel": dict.fromkeys(f"{each.module}.{each.path[0]}" for each in sent),
         "environment variables that travel": snapshot.environment,
     }

@@ -86,9 +86,68 @@ def test_small_named_files_travel_without_custom_code(train, project):
     assert sent <= {project / name for name in FILES}
 
 
+def test_a_large_data_folder_that_travels_is_not_reported_as_left_out(project, monkeypatch):
+    monkeypatch.setattr("fedgen.server.pools.project.files.SMALL_BYTES", len(FILES["data/south.csv"]))
+    snapshot, failure = start_on_node(experiment_with("data").replace(aggregation={"rule": lambda x: x[0]}), project)
+    assert not failure
+    assert str(project / "data") not in [*snapshot.left_out, *snapshot.missed]
+    assert len([*sending_notes(snapshot)]) == 1
+
+
 def test_files_of_the_data_directory_travel(project):
     folder = shutil.move(project / "data", project.parent / ".cache")
     assert not start_on_node(experiment_with("*.csv", data_dir=str(folder)), project)[1]
+
+
+def sent_names(snapshot):
+    return {
+        path.name for path in (*snapshot.files, *(file.path for files in snapshot.inputs.values() for file in files))
+    }
+
+
+def sentences(first):
+    return [f"the cat {'a ' * n}" for n in range(first, first + 10)]
+
+
+BYTE_PAIRS = {"tokenizer": "byte_pairs", "parameters": {"files": ["pairs.csv:text"], "pairs": 5}}
+
+
+@pytest.mark.parametrize(
+    ("dataset", "sent"),
+    [
+        ({}, {"train.csv", "test.csv"}),
+        ({"test": 0.2}, {"train.csv"}),
+        ({"test": 0.2, **BYTE_PAIRS}, {"train.csv", "pairs.csv"}),
+    ],
+    ids=["default_test", "fraction", "byte_pairs"],
+)
+def test_a_default_test_file_and_the_texts_of_a_tokenizer_travel(dataset, sent, project):
+    folder = project.parent / "texts"
+    firsts = {"banking77/train.csv": 0, "banking77/test.csv": 10, "pairs.csv": 20}
+    write_files(folder, {name: "\n".join(["text", *sentences(first)]) for name, first in firsts.items()})
+    experiment = Experiment(
+        data={"dataset": {"name": "corpus", "length": 4, **dataset}, "clients": 2, "partition": "iid"},
+        model={"name": "gpt"},
+        runtime={"data_dir": str(folder)},
+    )
+    snapshot, failure = start_on_node(experiment, project)
+    assert not failure
+    assert {name for name in sent_names(snapshot) if name.endswith(".csv")} == sent
+
+
+@pytest.mark.transformers
+def test_the_test_file_beside_the_default_conversations_travels(project, tmp_path):
+    pytest.importorskip("transformers")
+    from language_models import conversations, save_language_models, write_jsonl
+
+    (tmp_path / "models").mkdir()
+    model = save_language_models(tmp_path / "models") / "llama"
+    for name, count in {"train.jsonl": 10, "test.jsonl": 3}.items():
+        write_jsonl(project / name, [{"messages": each} for each in conversations(count)])
+    experiment = Experiment(data={"dataset": "chat", "clients": 2}, model={"name": str(model)})
+    snapshot, failure = start_on_node(experiment, project)
+    assert not failure
+    assert sent_names(snapshot) == {"train.jsonl", "test.jsonl"}
 
 
 def ignore(project, monkeypatch):
@@ -99,6 +158,11 @@ def ignore(project, monkeypatch):
 def hide(project, monkeypatch):
     shutil.move(project / "data", project / ".data")
     return ".data/north.csv"
+
+
+def hide_beside_project(project, monkeypatch):
+    shutil.move(project / "data", project.parent / ".data")
+    return "../.data/north.csv"
 
 
 def name_like_credentials(project, monkeypatch):
@@ -120,6 +184,7 @@ def limit_all_files(project, monkeypatch):
 OBSTACLES = {
     ignore: ".gitignore",
     hide: "hidden",
+    hide_beside_project: "hidden",
     name_like_credentials: "credential",
     limit_each_file: "size limit",
     limit_all_files: "size limit",
@@ -168,6 +233,21 @@ def test_a_model_object_brings_its_tokenizer_and_image_processor(kind, project):
     assert not failure
     names = {file.path.name for files in snapshot.inputs.values() for file in files}
     assert names.isdisjoint({"model.safetensors", "hf_token.txt"})
+
+
+@pytest.mark.transformers
+def test_the_large_folder_of_a_model_object_gives_no_warning(project, monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    from language_models import CHAT, save_language_models
+
+    save_language_models(project)
+    (project / "llama/optimizer.pt").write_bytes(bytes(5 << 20))
+    model = transformers.AutoModelForCausalLM.from_pretrained("llama")
+    monkeypatch.setattr("sys.argv", ["script", "llama"])
+    experiment = Experiment(data={"dataset": CHAT, "clients": 2, "partition": "iid"}, model={"name": model})
+    snapshot, failure = start_on_node(experiment, project)
+    assert not failure
+    assert len([*sending_notes(snapshot)]) == 1
 
 
 @pytest.mark.transformers
