@@ -31,8 +31,9 @@ class ObjectCopies:
         shared = federation.learner.model.shared_weights
         return cls(size, size if shared is not None and shared.is_borrowed else 2 * size)
 
-    def notes(self, has_workers: bool) -> list[str]:
-        if not has_workers or self.size <= LARGE_OBJECT_BYTES:
+    def notes(self) -> list[str]:
+        """Advise against sending a large object to Ray's workers."""
+        if self.size <= LARGE_OBJECT_BYTES:
             return []
         return [
             f"model.name is an object of {human_bytes(self.size)}, which is sent to every node, and takes "

@@ -16,6 +16,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.data.sample_checks import check_test_categories
 from fedgen.federation.notes.collect import notes
+from fedgen.federation.notes.function_notes import model_on_cpu_notes
 from fedgen.federation.setup.privacy_setup import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.compilation import without_compilation
@@ -107,8 +108,9 @@ class Deployment:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (Topic.EARLIER_RUN.warning(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
-        about_memory = ObjectCopies.of(federation).notes(has_workers=self.backend(federation).name == "ray")
-        return [*problems, *notes(federation, of_data), *about_gpus, *about_memory]
+        uses_ray = self.backend(federation).name == "ray"
+        about_workers = [*model_on_cpu_notes(federation), *ObjectCopies.of(federation).notes()] if uses_ray else []
+        return [*problems, *notes(federation, of_data), *about_gpus, *about_workers]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return notes_after(federation, run_state.state, counted_participants(federation, run_state))

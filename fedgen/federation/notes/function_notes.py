@@ -27,7 +27,6 @@ from fedgen.basics.notes import Topic
 from fedgen.custom.arguments import NAME_LIKE_F, POSITIONAL
 from fedgen.custom.callables import CustomCallable
 from fedgen.federation.components import Components
-from fedgen.machine.device import HOST
 
 
 def function_notes(components: Components) -> Iterator[str]:
@@ -37,15 +36,14 @@ def function_notes(components: Components) -> Iterator[str]:
     attack_function = getattr(components.attack, "function", None)
     if isinstance(attack_function, CustomCallable):
         yield from _attack_notes(components, attack_function)
-    yield from _model_on_cpu_notes(components, attack_function)
 
 
-def _model_on_cpu_notes(components: Components, attack_function: object) -> Iterator[str]:
-    """Warn if a coordinator without a GPU calls functions with the model. In gossip, workers call the rule."""
+def model_on_cpu_notes(components: Components) -> Iterator[str]:
+    """Warn if the coordinator of Ray's GPU workers calls functions with the model. In gossip, workers call the rule."""
     experiment, rule = components.experiment, components.inner_rule
-    is_on_cpu = experiment.training.on_gpu and components.learner.device == HOST
-    if not is_on_cpu or experiment.runtime.is_collective or components.method_traits.replicated:
+    if not experiment.training.on_gpu or experiment.runtime.is_collective or components.method_traits.replicated:
         return
+    attack_function = getattr(components.attack, "function", None)
     functions = [rule.function] if isinstance(rule, FunctionRule) and not components.run_info.gossip else []
     if isinstance(attack_function, CustomCallable) and not components.attacks_inboxes("train"):
         functions.append(attack_function)

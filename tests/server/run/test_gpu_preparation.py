@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import contextmanager
+from functools import partial
 
 import numpy as np
 import pytest
@@ -15,9 +16,9 @@ import fedgen
 from fedgen.data.embedded import encoded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes.collect import notes
 from fedgen.server.run import coordinator
 from fedgen.server.run.coordinator import coordinator_of
+from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.trial_worker import TrialWorker
 
 X = torch.randn(120, 6, generator=torch.Generator().manual_seed(0))
@@ -176,10 +177,12 @@ def edit_sample(folder):
 
 
 @pytest.mark.parametrize("version", ["0.7", "current"])
-@pytest.mark.parametrize("kind", ["run", "study"])
+@pytest.mark.parametrize(("kind", "standardise"), [("run", False), ("run", True), ("study", False)])
 def test_embeddings_from_another_device_resume_and_edited_samples_do_not(
-    kind, version, experiment, worker_calls, monkeypatch, tmp_path
+    kind, standardise, version, experiment, worker_calls, monkeypatch, tmp_path
 ):
+    experiment = experiment.replace(data={"standardise": standardise})
+
     def start(rounds):
         longer = experiment.replace(federation={"rounds": rounds})
         if kind == "run":
@@ -228,8 +231,9 @@ ATTACK = {"byzantine": {"attack": copying_attack, "clients": 1}}
         (RULE | {"federation": {"mode": "gossip", "cohort": 1.0}}, False),
     ],
 )
-def test_a_function_that_gets_the_model_on_a_cpu_is_warned_of_once(tables, is_warned, tiny):
+@pytest.mark.parametrize("build", [coordinator_of, partial(Federation, on_host=True)], ids=["run", "plan"])
+def test_a_function_that_gets_the_model_on_a_cpu_is_warned_of_once(tables, is_warned, build, tiny):
     with PretendedGpu():
-        federation = coordinator_of(tiny(training={"device": "cuda"}, runtime={"backend": "ray"}).replace(**tables))
-        warnings = [note for note in notes(federation) if "CPU" in note]
+        federation = build(tiny(training={"device": "cuda"}, runtime={"backend": "ray"}).replace(**tables))
+        warnings = [note for note in Deployment().notes(federation) if "CPU" in note]
     assert ["collective" in each for each in warnings] == [True] * is_warned
