@@ -26,7 +26,6 @@ def dataset_revision(name: str, revision: str | None) -> str:
     try:
         return _commit_of(name, revision)
     except SettingError as error:
-        package("datasets")  # a connection would not help without it
         if revision:
             raise
         advice = registry.advice_for_folder(name)
@@ -48,6 +47,7 @@ def _commit_of(name: str, revision: str | None) -> str:
                 return max(prepared, key=lambda folder: folder.stat().st_mtime).name
             raise
     except Exception as error:  # from the hub, the network or the disk
+        package("datasets")  # a connection would not help without it
         raise SettingError(f"data.dataset {name!r} {explain_failure(error, name, revision, 'data set')}") from error
 
 
