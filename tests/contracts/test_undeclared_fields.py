@@ -19,21 +19,21 @@ from fedgen.aggregation.mean import Mean
 from fedgen.contracts import Rule
 
 class Typed(Mean):
-    cap: float = 1.0
+    ceiling: float = 1.0
 
 class Plain(Rule):
-    cap: float
+    ceiling: float
 
 @dataclass(frozen=True, kw_only=True)
 class Untyped(Mean):
-    cap = 1.0
+    ceiling = 1.0
 
 @dataclass(frozen=True, kw_only=True)
 class Fixed(Mean):
-    cap: ClassVar[float] = 1.0
+    ceiling: ClassVar[float] = 1.0
 
 class Net(torch.nn.Linear):
-    cap: float = 1.0
+    ceiling: float = 1.0
     def __init__(self, width: int = 10): super().__init__(64, width)
 """
 
@@ -43,19 +43,19 @@ class Net(torch.nn.Linear):
     [
         ("Typed", "@dataclass(frozen=True, kw_only=True) above class Typed"),
         ("Plain", "@dataclass(frozen=True, kw_only=True) above class Plain"),
-        ("Untyped", "cap: float = 1.0 in the dataclass Untyped"),
+        ("Untyped", "ceiling: float = 1.0 in the dataclass Untyped"),
         ("Fixed", "there is none"),
     ],
 )
 def test_a_field_that_is_not_a_parameter_gets_a_remedy(name: str, advice: str, user_module: Callable[[str, str], Path]):
     user_module("undeclaring", PARTS)
     with pytest.raises(SettingError) as caught:
-        Experiment(aggregation={"rule": {"name": f"undeclaring:{name}", "cap": 2.0}})
-    for fact in ("aggregation.rule.cap", "unknown key", f"undeclaring:{name}", advice):
+        Experiment(aggregation={"rule": {"name": f"undeclaring:{name}", "ceiling": 2.0}})
+    for fact in ("aggregation.rule.ceiling", "unknown key", f"undeclaring:{name}", advice):
         assert fact in str(caught.value)
 
 
 def test_a_module_takes_the_arguments_of_its_init(user_module: Callable[[str, str], Path]):
     user_module("undeclaring", PARTS)
-    with pytest.raises(SettingError, match=r"cap.*undeclaring:Net.*width"):
-        Experiment(model={"name": "undeclaring:Net", "cap": 2.0})
+    with pytest.raises(SettingError, match=r"ceiling.*undeclaring:Net.*width"):
+        Experiment(model={"name": "undeclaring:Net", "ceiling": 2.0})

@@ -39,7 +39,7 @@ def test_text_files_are_encoded_once(
     assert dataset.x.tolist() == [[6, 3, 1], [9, 1, 1], [4, 0, 1]]
     assert dataset.classes == ("fruit", "other")
     assert dataset.y.tolist() == [0, 1, 0]
-    monkeypatch.setattr(EmbeddedSentences, "_encode_samples", lambda *_: pytest.fail("encoded again"))
+    monkeypatch.setattr("fedgen.data.language.embedded_text._encode_splits", lambda *_: pytest.fail("encoded again"))
     assert source.load(tmp_path).sha256 == dataset.sha256
 
 

@@ -35,6 +35,7 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "node").mkdir()
     monkeypatch.chdir(tmp_path / "driver/project")
     monkeypatch.setattr(installation, "_state", installation._Installation())
+    monkeypatch.setattr("fedgen.registry._SEARCHED", [])  # the folders of earlier tests' experiments
     monkeypatch.setattr("sys.argv", ["script"])
     yield Path.cwd()
     installation._state.begin("")
