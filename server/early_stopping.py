@@ -8,7 +8,7 @@ from typing import Any
 
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
-from fedgen.server.formatting import after_rounds, finite, format_count, human_metric, round_name
+from fedgen.server.formatting import after_rounds, finite, format_count, human_metric
 from fedgen.tracking.record import RoundRecord
 
 Directions = Mapping[str, bool]
@@ -43,7 +43,7 @@ class SelectedRound:
 
     def progress_words(self, metric: str) -> str:
         """Describe the round beside a progress counter, which counts rounds from 1."""
-        return f"best model by {in_words(self.by)}: {human_metric(metric, self.value)} {after_rounds(self.round + 1)}"
+        return f"best model: {in_words(metric)} {self.words(metric)}"
 
 
 def best(points: Iterable[tuple[int, float]], lower: bool) -> tuple[int, float]:
@@ -171,4 +171,4 @@ class Stopping:
         if self.lead.value is None:
             return f"ended early, as {name} had no finite value in {waited}"
         margin = f" by more than {self.lead.margin:g}" if self.lead.margin else ""
-        return f"ended early, as {name} has not improved{margin} in the {waited} since {round_name(self.lead.round)}"
+        return f"ended early, as {name} has not improved{margin} in the last {waited}"

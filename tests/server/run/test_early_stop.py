@@ -74,7 +74,8 @@ def test_an_interrupted_run_stops_early_like_an_uninterrupted_one(
     assert whole.best is not None
     accuracy = whole.history["validation_accuracy"]
     assert whole.best.round == whole.rounds - 4 == accuracy.argmax()
-    assert not missing(whole.message, "ended early", "validation accuracy", f"3 rounds since round {whole.best.round}")
+    assert not missing(whole.message, "ended early", "validation accuracy", "last 3 rounds")
+    assert f"round {whole.best.round}" not in whole.message  # the summary counts that round from 1
     assert (whole.state, whole.best.by) == ("completed", "validation_accuracy")
     assert bool(whole.records[-1].peers) is (loop != "star"), "what only the last round has"
     with pytest.raises(KeyboardInterrupt):

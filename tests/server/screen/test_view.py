@@ -107,7 +107,9 @@ def test_the_panel_shows_everything_at_any_width(width: int) -> None:
     assert len(lines) <= 12
     assert "digits-dirichlet" in text
     assert "60/100 rounds · 1 min 20 s left" in text
-    assert "accuracy 55.90 % · best model by validation accuracy: 54.00 % after 41 rounds" in " ".join(text.split())
+    assert "accuracy 55.90 % · best model: accuracy 54.00 % after 41 rounds, chosen by validation accuracy" in " ".join(
+        text.split()
+    )
     assert "up 60.0 MB · down 150 MB" in text
     assert "2 min 00 s · 2.0 s a round" in text
     assert "█" in text
@@ -225,7 +227,9 @@ def test_a_resumed_run_remembers_its_earlier_rounds() -> None:
     view.round(record(90, accuracy=0.6))
     text = " ".join(shown(view, 80))
     assert "91/100 rounds · 27 s left" in text
-    assert "accuracy 60.00 % · best model by validation accuracy: 90.00 % after 41 rounds" in " ".join(text.split())
+    assert "accuracy 60.00 % · best model: accuracy 90.00 % after 41 rounds, chosen by validation accuracy" in " ".join(
+        text.split()
+    )
     assert "up 91.0 MB" in text
     assert "10 min 03 s · 3.0 s a round" in text
     assert view.tally.total["admitted"] == 91 * 9
@@ -354,8 +358,8 @@ def test_a_plain_line_shows_everything_without_escape_codes() -> None:
     view.round(record(0, accuracy=0.8, skipped=True))
     view.note("red \x1b[31mherring\nsecond line")
     assert round_lines(stream) == [
-        "1/10 rounds | SKIPPED | accuracy 80.00 % (best model by validation accuracy: 80.00 % after 1 round) | "
-        "ok 9, rejected 1 | up 1.0 MB, down 2.5 MB | 2.0 s a round | 18 s left"
+        "1/10 rounds | SKIPPED | accuracy 80.00 % (best model: accuracy 80.00 % after 1 round, "
+        "chosen by validation accuracy) | ok 9, rejected 1 | up 1.0 MB, down 2.5 MB | 2.0 s a round | 18 s left"
     ]
     assert stream.getvalue().splitlines()[0] == "digits: 10 rounds, 10 of 100 clients per round, folder runs/x"
     assert stream.getvalue().splitlines()[-1] == "note: red  [31mherring second line"
@@ -476,7 +480,8 @@ def test_a_setup_exchange_is_labelled_before_training() -> None:
     assert stream.getvalue().splitlines()[0] == "digits: 9 rounds, 10 of 100 clients per round, folder runs/x"
     line = round_lines(stream)[0]
     assert line.startswith(
-        "before training, 0/9 rounds | accuracy 50.00 % (best model by validation accuracy: 50.00 % before training)"
+        "before training, 0/9 rounds | accuracy 50.00 % (best model: accuracy 50.00 % before training, "
+        "chosen by validation accuracy)"
     )
 
 
