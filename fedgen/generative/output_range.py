@@ -25,6 +25,8 @@ def output_range(module: nn.Module, call: Callable[[nn.Module], Tensor]) -> Outp
 
     >>> output_range(nn.Sequential(nn.Linear(2, 8), nn.Tanh()), lambda module: module(torch.zeros(2, 2)))
     'symmetric'
+    >>> output_range(nn.Linear(2, 8), lambda module: 0 * module(torch.zeros(2, 2)) + 0.5)
+    'linear'
     """
     found = _range_with_noise(module, call, _is_layer)
     if found == "linear":  # a custom layer may apply the activation itself
@@ -52,8 +54,10 @@ def _range_with_noise(
             results.append(call(copy).flatten())
     values = torch.cat(results) if layers or outside else torch.empty(0)
     values = values[~values.isnan()]
+    if not len(values) or values.min() == values.max():  # constant outputs show no activation
+        return "linear"
     for output, (low, high) in RANGES.items():
-        if len(values) and values.min() >= low and high / 2 <= values.max() <= high:
+        if values.min() >= low and high / 2 <= values.max() <= high:
             return output
     return "linear"
 
