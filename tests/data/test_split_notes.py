@@ -79,3 +79,13 @@ def test_a_test_sequence_of_a_corpus_belongs_to_the_owner_of_all_its_targets(own
     with patch(f"{Corpus.__module__}.tokenizer_of", return_value=tokenizer):
         found = Corpus(train="train.csv", test="test.csv", client="user", length=4).load(tmp_path).test_owner
     assert (None if found is None else found.tolist()) == expected
+
+
+@pytest.mark.parametrize(("is_short_form", "key"), [(True, "data.test"), (False, "data.dataset")])
+def test_the_advice_on_a_test_set_follows_the_form_of_the_settings(is_short_form, key):
+    splits = {"train": SAMPLES}
+    federation = Federation(
+        fedgen.Experiment(data={"clients": 2, **(splits if is_short_form else {"dataset": splits})})
+    )
+    (note,) = [note for note in notes(federation) if topic_of(note) == Topic.RANDOM_SPLIT]
+    assert key in note.rpartition("in that case")[2]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from fedgen.basics.notes import Note, Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
+from fedgen.settings.experiment import has_splits_as_keys
 from fedgen.settings.sections import DataSection
 
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
@@ -48,6 +49,8 @@ def random_test_note(federation: Federation) -> str:
     if not scores_users_data or dataset.places is None or not dataset.places.is_random:
         return ""
     remedy = TEST_REMEDIES.get(reader, 'give data.dataset as {"train": ..., "test": ...}')
+    if has_splits_as_keys(federation.unresolved):
+        remedy = "give a test set as data.test"
     return Note(
         f"the {len(dataset.test_y):,} test samples are held out at random, which gives too good a score if samples "
         f"overlap, as the windows of a time series do; in that case, {remedy}",
