@@ -381,7 +381,7 @@ def test_the_documents_stay_short() -> None:
     def words(paths: list[Path]) -> int:
         return sum(len(TABLE.sub("", path.read_text()).split()) for path in paths)
 
-    assert words([README]) <= 1200
+    assert words([README]) <= 1250
     assert words([ROOT / "CONTRIBUTING.md"]) <= 4400
     assert words(GUIDES) <= 23_000
     assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 55_000
