@@ -4,7 +4,7 @@ Fifteen workers take one step of 25 MNIST samples with momentum, three send ALIE
 trimmed mean. The systems take turns in one process with one thread. fedgen's rounds are those of a whole run, with
 admission and logs, and its attackers train too. ByzFL is left out if it is not installed.
 
-FEDGEN_DATA_DIR=../shared/data python -m benchmarks.byzantine_round [--tiny]
+FEDGEN_DATA_DIR=FOLDER python -m benchmarks.byzantine_round [--tiny]
 """
 
 from __future__ import annotations
