@@ -16,7 +16,10 @@ SPLITS = {
 }
 """The usual names of each split, which may have a prefix and a suffix, as in `seg_train` and `val2017`."""
 
-WORD_BOUNDARY = r"(?:(?<![^\W\d_])|(?![^\W\d_])|(?-i:(?<=[a-z])(?=[A-Z])))"
+LETTER = r"[^\W\d_\u0e00-\u0eff\u3000-\ud7ff]"
+"""A letter that continues a word. Those of East Asian scripts, which need no spaces, do not."""
+
+WORD_BOUNDARY = rf"(?:(?<!{LETTER})|(?!{LETTER})|(?-i:(?<=[a-z])(?=[A-Z])))"
 """A position that is not within a word. Digits, underscores and the capital of camel case end one."""
 
 

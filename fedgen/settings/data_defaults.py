@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.objects import lookup
+from fedgen.custom.objects import is_reference, lookup
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import STREAM_LIMIT_MB, limiting_streams
+from fedgen.files.keys import put
 from fedgen.settings.choice import Choice, PartKind, name_of
-from fedgen.settings.label_kinds import WITH_KIND, is_regression_loss
+from fedgen.settings.conditions import WITH_LOGITS
+from fedgen.settings.label_kinds import METRICS_OF_NUMBERS, WITH_KIND, is_regression_loss
 
 
 def with_data_defaults(tables: Mapping[str, object]) -> Table:
     """Return the tables with the defaults that follow from their data."""
-    return _with_regression_defaults(_with_client_defaults(tables))
+    return _with_regression_defaults(_with_binary_classes(_with_client_defaults(tables)))
 
 
 def _with_client_defaults(tables: Mapping[str, object]) -> Table:
@@ -32,17 +36,37 @@ def _with_client_defaults(tables: Mapping[str, object]) -> Table:
         return dict(tables)
     defaults: Table = {}
     with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
-        choice = PartKind("dataset").complete(Choice.model_validate(data["dataset"]))
-        source = registry.build("dataset", choice.name, choice.params)
+        source = _build_source(data["dataset"])
         is_custom = source.has_custom_samples and _value(tables, "training", "compute_loss")
         if is_custom and not data.get("label"):
             defaults["partition"] = "iid"
         count = source.count_custom_clients if is_custom else source.count_clients
         with limiting_streams(int(_value(tables, "runtime", "stream_limit_mb") or STREAM_LIMIT_MB)):
-            clients = count(data_folder(_value(tables, "runtime", "data_dir")))
+            clients = count(_data_folder(tables))
         if clients:
             defaults |= {"clients": clients, "partition": "iid" if data.get("clients") == 1 < clients else "natural"}
     return {**tables, "data": {**defaults, **data}}
+
+
+def _with_binary_classes(tables: Table) -> Table:
+    """Return the tables with `kind = "classes"` if a table trains the user's binary classifier with a regression loss.
+
+    That is so if its two labels are no numbers, or if a metric of classes scores them.
+    """
+    dataset: object = _value(tables, "data", "dataset")
+    if not isinstance(dataset, Mapping) or dataset.get("name") != "table" or dataset.get("kind", "auto") != "auto":
+        return tables
+    if "reading" in dataset:  # stored settings have been through this step, and must open without their files
+        return tables
+    has_builtin_model = (_value(tables, "model", "name") or "mlp") in WITH_LOGITS  # with an output for each class
+    with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
+        if has_builtin_model or not _has_regression_loss(tables):
+            return tables
+        metrics = [str(name_of(metric)) for metric in _value(tables, "model", "metrics") or ()]
+        scores_classes = any(name not in METRICS_OF_NUMBERS and ":" not in name for name in metrics)
+        if _build_source(dataset).has_two_classes(_data_folder(tables), may_be_numbers=scores_classes):
+            return put(tables, "data.dataset.kind", "classes")
+    return tables
 
 
 def _with_regression_defaults(tables: Mapping[str, object]) -> Table:
@@ -52,29 +76,43 @@ def _with_regression_defaults(tables: Mapping[str, object]) -> Table:
     lacks_partition = isinstance(data, Mapping) and "partition" not in data
     lacks_metrics = isinstance(model, Mapping) and "metrics" not in model
     filled = dict(tables)
-    if not (lacks_partition or lacks_metrics) or (dataset := _dataset_of_numbers(tables)) is None:
+    if not (lacks_partition or lacks_metrics) or not _has_numeric_labels(tables):
         return filled
     if isinstance(data, Mapping):
-        filled["data"] = {"partition": "natural" if dataset.params.get("client") else "iid", **data}
+        has_owners = Choice.model_validate(data["dataset"]).params.get("client")
+        filled["data"] = {"partition": "natural" if has_owners else "iid", **data}
     if isinstance(model, Mapping) and not _value(tables, "training", "compute_loss"):
         filled["model"] = {"metrics": ("r_squared",), **model}
     return filled
 
 
-def _dataset_of_numbers(tables: Mapping[str, object]) -> Choice | None:
-    """Return the data set, if it is one of tables or texts whose labels are read as numbers."""
+def _has_numeric_labels(tables: Mapping[str, object]) -> bool:
+    """Return whether the data set is one of tables or texts whose labels are read as numbers."""
     dataset = _value(tables, "data", "dataset")
     name = name_of(dataset)
     if not isinstance(name, str) or name not in (*WITH_KIND, "encoded"):
-        return None
+        return False
     with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
-        choice = PartKind("dataset").complete(Choice.model_validate(dataset))
-        source = registry.build("dataset", choice.name, choice.params)
-        if is_regression_loss(name_of(_value(tables, "model", "loss"))):
+        source = _build_source(dataset)
+        if _has_regression_loss(tables):
             source = source.for_regression()
-        if source.has_numeric_targets(data_folder(_value(tables, "runtime", "data_dir"))):
-            return choice
-    return None
+        return bool(source.has_numeric_targets(_data_folder(tables)))
+    return False
+
+
+def _has_regression_loss(tables: Mapping[str, object]) -> bool:
+    name = str(name_of(_value(tables, "model", "loss")))
+    # The user's own object may be named like a loss of torch, but only the latter is found as its `function`.
+    return is_regression_loss(name) and (not is_reference(name) or hasattr(registry.find("loss", name), "function"))
+
+
+def _build_source(dataset: object) -> Any:
+    choice = PartKind("dataset").complete(Choice.model_validate(dataset))
+    return registry.build("dataset", choice.name, choice.params)
+
+
+def _data_folder(tables: Mapping[str, object]) -> Path:
+    return data_folder(_value(tables, "runtime", "data_dir"))
 
 
 def count_index_lists(partition: object) -> int:

@@ -9,6 +9,8 @@ from fedgen.settings.choice import Choice
 WITH_KIND = ("table", "text", "tokenised")
 """The data sets that have the parameter."""
 
+METRICS_OF_NUMBERS = ("absolute_error", "mean_squared_error", "r_squared")
+
 CLASSES_ADVICE = '; if the labels are classes, set data.dataset.kind = "classes"'
 NUMBERS_ADVICE = '; if the labels are numbers to predict, set data.dataset.kind = "numbers"'
 

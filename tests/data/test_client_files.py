@@ -16,6 +16,10 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.plugins.sites.server.agreement import for_sites, own_samples
 from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
+from fedgen.server.study.planning.sweep_settings import parse_sweep
+from fedgen.server.study.reuse.command_plan import plan_command
+from fedgen.server.study.runner import StudyOptions
+from fedgen.settings.experiment import written_by_user
 
 READERS = ["table", "tokenised"]
 ROWS = 12
@@ -108,6 +112,7 @@ LAYOUTS = {
         {"a-train": "TEST a", "site_training_2": "site_testing_2", "trainWest": "testWest", "train7": "test7"},
         [],
     ),
+    "no spaces": (["北京train", "北京test", "testé"], {}, {"北京train": "北京test", "testé": None}, []),
     "unmarked training": (["a", "a_test", "b"], {}, {"a": "a_test", "b": None}, []),
     "some tests": (PAIRS[:3], {"test": "data/test_*"}, {"train_north": "test_north", "train_south": None}, []),
     "folders of clients": (
@@ -190,6 +195,13 @@ def own_loss(outputs, targets):
     return (outputs[:, 0] - targets) ** 2
 
 
+def own_loss_named_like_torch():
+    def mse_loss(outputs, targets):
+        return own_loss(outputs, targets)
+
+    return mse_loss
+
+
 # The loss, the written kind, and the kind that results.
 TARGETS = [
     ("cross_entropy", "auto", "classes"),
@@ -200,6 +212,7 @@ TARGETS = [
     (nn.functional.l1_loss, "auto", "numbers"),
     ("mean_squared_error", "classes", "classes"),
     (own_loss, "auto", "classes"),
+    (own_loss_named_like_torch(), "auto", "classes"),
     (own_loss, "numbers", "numbers"),
 ]
 
@@ -210,6 +223,27 @@ def test_the_labels_and_the_defaults_follow_the_loss(experiment, write, loss, wr
     created = experiment("data/all.csv", {"loss": loss}, kind=written)
     found = fedgen.load_data(created).y.unique().tolist(), created.data.partition.name, created.model.metric_names
     assert found == ((DAYS, "iid", ["r_squared"]) if kind == "numbers" else ([0, 1, 2], "dirichlet", ["accuracy"]))
+
+
+@pytest.mark.parametrize(
+    ("labels", "model", "kind"),
+    [
+        (["no", "yes", "Yes"], {}, "classes"),
+        (["<=50K", ">50K"], {"metrics": []}, "classes"),
+        (["-1", "1"], {"metrics": ["accuracy"]}, "classes"),
+        (["0", "1"], {"metrics": ["absolute_error"]}, "numbers"),
+        (["3 kg", "14 kg"], {}, "numbers"),
+    ],
+)
+def test_a_binary_classifier_may_have_a_regression_loss(tmp_path, labels, model, kind):
+    rows = (f"{row / 7:.2f},{labels[row % len(labels)]}" for row in range(30))
+    (tmp_path / "all.csv").write_text("\n".join(["size,answer", *rows]))
+    dataset = {"name": "table", "path": "all.csv", "label": "answer"}
+    keys = {"model": {"name": Score, "loss": nn.MSELoss(), **model}, "runtime": {"data_dir": str(tmp_path)}}
+    created = Experiment(data={"dataset": dataset, "clients": 2}, **keys)
+    assert Federation(created).dataset.kind == kind
+    if kind == "classes":
+        assert created == Experiment(data={"dataset": dataset | {"kind": "classes"}, "clients": 2}, **keys)
 
 
 @pytest.mark.parametrize(
@@ -309,6 +343,24 @@ def test_a_stored_run_keeps_its_clients_and_labels_and_warns(experiment, write, 
     assert resumed.metrics == fedgen.run(as_stored.replace(federation={"rounds": 2}), tmp_path / "whole").metrics
     warnings = " ".join(resumed.warnings)
     assert ("were trained on" in warnings, "their ranks" in warnings) == (True, is_table)
+
+
+def test_a_stored_run_and_study_keep_the_default_partition_of_a_regression(experiment, write, tmp_path):
+    write(["all"])
+    model = {"loss": nn.L1Loss(), "metrics": ["absolute_error"]}
+    script = experiment("data/all.csv", model, {"clients": 2})
+    earlier = {"kind": "classes"} if script.data.dataset.name == "table" else {}
+    dataset = script.data.dataset.model_dump() | earlier
+    as_stored = script.replace(data={"dataset": dataset, "partition": "dirichlet"})
+    fedgen.sweep(as_stored, out=tmp_path / "study", seeds=1, runs_at_once=1, progress=False)
+    (stored,) = (tmp_path / "study/runs").iterdir()
+    make_earlier(stored)
+    sweep = parse_sweep({"seeds": 2}, "test")
+    plan = plan_command(written_by_user(script), sweep, "test", tmp_path / "study", StudyOptions())
+    assert (plan.runs[0].name, plan.runs[1].experiment.data.partition.name) == (stored.name, "dirichlet")
+    assert 'data.partition = "dirichlet"' in " ".join(plan.setting_warnings)
+    resumed = fedgen.run(script.replace(federation={"rounds": 2}), stored, resume=True)
+    assert resumed.sha256 == fedgen.run(as_stored.replace(federation={"rounds": 2}), tmp_path / "whole").sha256
 
 
 def test_sites_are_never_pooled_and_keep_the_labels_of_their_run(write, tmp_path):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -36,9 +36,9 @@ from fedgen.data.client_files import (
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share
 from fedgen.errors import ErrorCollector, SettingError
-from fedgen.files.categories import EXACT, check_classes, checked_classes
+from fedgen.files.categories import EXACT, FEW, check_classes, checked_classes
 from fedgen.files.folders import locate
-from fedgen.files.table import CellTable, matching_name, number, read_table
+from fedgen.files.table import CellTable, are_numbers, matching_name, number, read_table
 from fedgen.machine.memory import without_garbage_collection
 from fedgen.plugins.tables import columns as kinds
 from fedgen.plugins.tables.column_features import FeatureRows, target_remarks
@@ -74,6 +74,15 @@ from fedgen.settings import conditions
 from fedgen.settings.history import DefaultChanged, Historical
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
+
+
+@lru_cache  # as a study creates many experiments
+def _few_labels(path: Path, modified_ns: int, header: bool, label: str | None) -> tuple[str, ...]:
+    """Return the distinct cells of a file's label column, or none if they are many."""
+    table = read_table(path, header)
+    name = [*table.columns][-1] if label is None else matching_name(label, table.columns)
+    cells = table.distinct(name) if name in table.columns else ()
+    return tuple(cells) if len(cells) <= FEW else ()
 
 
 @register("dataset", "table")
@@ -153,6 +162,18 @@ class OwnTable(Source):
             return self.kind == "numbers"
         _, kind = agreed_label(self.settings, self.declared(folder, self.schema).declaration)
         return kind == "numbers"
+
+    def has_two_classes(self, folder: Path, may_be_numbers: bool) -> bool:
+        """Return whether the labels are two classes. Numbers count only if they `may_be_numbers`."""
+        if self.schema is not None:
+            return False
+        first = self._find_files(folder)[0].paths[0]
+        cells = _few_labels(first, first.stat().st_mtime_ns, self.header, self.label)
+        labels = [cell for cell in cells if cell.lower() not in self.empty]
+        if not labels or (are_numbers(labels) and not may_be_numbers):
+            return False
+        classes = replace(self, kind="classes").load(folder).classes  # which also understands units and spellings
+        return len(classes) == 2 and (may_be_numbers or not are_numbers(classes))
 
     def count_clients(self, folder: Path) -> int:
         train, _ = self._find_files(folder)

@@ -84,7 +84,12 @@ def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
     """Return {dotted key: value} of the earlier defaults that `StoredRuns.match` has given a run."""
     if matched.id == planned.id:
         return {}
-    return changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+    kept = changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+    partition = matched.experiment.data.partition.name
+    if partition == planned.experiment.data.partition.name:
+        return kept
+    others = {key: value for key, value in kept.items() if not key.startswith("data.partition.")}
+    return others | {"data.partition": partition}
 
 
 def _versioned_settings(experiment: Experiment) -> dict[str, object]:

@@ -22,6 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedgen.basics.json_types import Table
+from fedgen.files.keys import get
 from fedgen.server.compare.differences import result_affecting_settings
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
@@ -30,8 +31,11 @@ from fedgen.server.study.planning.plan import PlannedRun, compute_run_id, short_
 from fedgen.server.study.reuse.stored_settings import StoredSettings
 from fedgen.settings import apply_history
 from fedgen.settings.choice import PartKind
-from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.conditions import dataset_before_encoding
+from fedgen.settings.experiment import Experiment, with_values, written_by_user
 from fedgen.settings.identity import stored_identities
+from fedgen.settings.label_kinds import WITH_KIND
+from fedgen.settings.sections import DataSection
 
 ROUNDS_KEY = "federation.rounds"
 LEGACY_ARGUMENTS_KEY = "aggregation.legacy_arguments"
@@ -49,7 +53,9 @@ class StoredRuns:
         self._settings_by_name = {name: StoredSettings.read(self.index, name) for name in self.index.runs}
         all_stored = self._settings_by_name.values()
         superseded = filter(None, map(StoredSettings.of_folder, superseded_runs(folder)))  # their defaults stay too
-        self._earlier_defaults = {default for run in (*all_stored, *superseded) for default in run.earlier_defaults}
+        with_defaults = [*all_stored, *superseded]
+        self._earlier_defaults = {default for run in with_defaults for default in run.earlier_defaults}
+        self._earlier_tables = [run.earlier_tables for run in with_defaults if run.earlier_tables]
         # This has one set of keys for each version that has stored runs here: those which that version lacked.
         self._missing_keys_per_version = {run.keys_added_later for run in all_stored}
         self._names_by_id = _group_names_by_id(self.index)
@@ -88,9 +94,26 @@ class StoredRuns:
         is_spelled_out = added_keys in has_keys and all(has_keys)
         return experiment.model_copy(update={"model": model}) if is_spelled_out else experiment
 
+    def _with_earlier_partition(self, experiment: Experiment) -> Experiment:
+        """Keep the general default partition for a regression, if the study's runs with this model and loss have it.
+
+        Up to version 0.7, only a built-in loss on texts changed that default, and not for every model.
+        """
+        written = written_by_user(experiment)
+        tables = experiment.model_dump(mode="json")
+        has_labels = dataset_before_encoding(tables).get("name") in WITH_KIND
+        if not (self._earlier_tables and has_labels and written) or get(written, "data.partition") is not None:
+            return experiment
+        keys = ("model.name", "model.loss")
+        alike = [run for run in self._earlier_tables if all(get(run, key) == get(tables, key) for key in keys)]
+        general = DataSection().partition
+        stored = {get(run, "data.partition.name") for run in alike or self._earlier_tables}
+        is_derived_anew = experiment.data.partition != general and stored == {general.name}
+        return experiment.replace(data={"partition": general.name}) if is_derived_anew else experiment
+
     def experiment_as_stored(self, experiment: Experiment, swept: Mapping[str, object]) -> Experiment:
         """Give an experiment the defaults with which the study began, except for the settings that the sweep sets."""
-        experiment = self._with_stored_form_of_model(experiment)
+        experiment = self._with_stored_form_of_model(self._with_earlier_partition(experiment))
         if not self._earlier_defaults:
             return experiment
         tables = experiment.model_dump()

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import put
 from fedgen.server.compare.differences import changed_settings
 from fedgen.server.store import file_names, old_formats
+from fedgen.server.store.corrections import LABEL_RANKS
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
 from fedgen.settings import apply_history
 from fedgen.settings.conditions import Tables
@@ -36,11 +37,13 @@ class StoredSettings:
         earlier_defaults: Names the defaults with which it began, and that have changed since. The name is "KEY" for a
             setting that was added, and "KEY was VALUE" for an existing one that got a new default.
         compared_values: {dotted key: its value} of the settings in which two runs with the same id may differ.
+        earlier_tables: Its settings, if it began before the default partition followed the kind of labels.
     """
 
     keys_added_later: frozenset[str]
     earlier_defaults: set[str]
     compared_values: Mapping[str, object]
+    earlier_tables: Tables | None = None
 
     @classmethod
     def read(cls, index: Index, run_name: str) -> StoredSettings:
@@ -54,8 +57,10 @@ class StoredSettings:
         if tables is None:
             return None
         # A run records the changes of defaults that preceded it. If it has such an old value, the user chose that.
-        preceding_changes = StoredRun(folder).environment.get(CHANGED_DEFAULTS, ())
-        return cls._from_tables(tables, apply_history.earlier_defaults(tables, preceding_changes))
+        run = StoredRun(folder)
+        preceding_changes = run.environment.get(CHANGED_DEFAULTS, ())
+        settings = cls._from_tables(tables, apply_history.earlier_defaults(tables, preceding_changes))
+        return replace(settings, earlier_tables=tables) if LABEL_RANKS.is_missing_in(run) else settings
 
     @classmethod
     def _from_tables(cls, tables: Tables, earlier_defaults: set[str]) -> StoredSettings:
