@@ -460,15 +460,8 @@ class Model:
             return defer_tensors(self.state_dict(row))
         module = self.load_row(self._new_module(HOST, torch.float32), row)  # a GPU may lack the room for merging
         adapters = detach_adapters(module)
-
-        @torch.no_grad()
-        def merge(tensor: Tensor) -> Tensor:
-            return nn.Sequential(*adapters.get(id(tensor), ()))(tensor).detach()  # type: ignore[no-any-return]
-
         state = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
-        return {
-            name: DeferredTensor(each.dtype, tuple(each.shape), partial(merge, each)) for name, each in state.items()
-        }
+        return {name: _defer_merging(each, adapters.get(id(each), [])) for name, each in state.items()}
 
     def masked_loss(self, tensors: Tensors, x: Tensor, y: Tensor, taken: Tensor) -> Tensor:
         """Deprecated: return the mean loss over the samples of x[b, ...] with taken[b]; 0 if there are none."""
@@ -700,6 +693,18 @@ def _of_answers(call: Call, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
 
 def defer_tensors(tensors: Tensors) -> dict[str, DeferredTensor]:
     return {name: DeferredTensor(value.dtype, tuple(value.shape), value.detach) for name, value in tensors.items()}
+
+
+def _defer_merging(tensor: Tensor, adapters: list[nn.Module]) -> DeferredTensor:
+    """Adapters are float32, and so is their sum with a weight of 16 bits."""
+    dtype = torch.promote_types(tensor.dtype, torch.float32) if adapters else tensor.dtype
+
+    @torch.no_grad()
+    def merge() -> Tensor:
+        merged: Tensor = nn.Sequential(*adapters)(tensor)
+        return merged.detach().to(dtype)
+
+    return DeferredTensor(dtype, tuple(tensor.shape), merge)
 
 
 def draw_xavier(module: nn.Module) -> None:
