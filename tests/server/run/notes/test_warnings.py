@@ -301,7 +301,7 @@ def test_an_accurate_linear_model_with_large_logits_has_not_diverged(tmp_path):
     experiment = fedgen.Experiment(
         data={"clients": 15, "partition": "iid"},
         model="logistic",
-        training={"optimizer": {"lr": 300.0}},
+        training={"optimizer": {"lr": 600.0}},
         federation={"rounds": 8, "cohort": 1.0},
         runtime={"backend": "serial"},
         tracking={"report": False},
