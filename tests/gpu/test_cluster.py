@@ -221,7 +221,13 @@ def test_the_head_passes_no_data_set_through_the_model(on_head, tmp_path):
 
 
 @pytest.fixture(scope="module")
-def files(tmp_path_factory):
+def files(tmp_path_factory, on_head):
+    def end_workers(runtime):  # only a new worker begins to count its passes
+        from fedgen.server.pools.on_ray.ray_workers import end_idle_workers
+
+        end_idle_workers(sys.modules["ray"])
+
+    on_head(end_workers)
     return save_files(tmp_path_factory.mktemp("models"))
 
 

@@ -4,15 +4,12 @@ import pytest
 from gpu_features import FEATURES, LARGE_MODELS, check_cpu_passes, check_gpu_memory, save_files
 from on_gpus import needs_two_gpus
 
-from fedgen.server.pools.on_ray.ray_workers import workers_kept
-
 pytestmark = [needs_two_gpus, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
-    with workers_kept():
-        yield save_files(tmp_path_factory.mktemp("models"))
+    return save_files(tmp_path_factory.mktemp("models"))
 
 
 @pytest.mark.parametrize("feature", FEATURES)
