@@ -4,6 +4,7 @@ import json
 import shutil
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,6 +21,8 @@ from fedgen.server.run import coordinator
 from fedgen.server.run.coordinator import coordinator_of
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.trial_worker import TrialWorker
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.study.reuse.changed_data import DataCheck
 
 X = torch.randn(120, 6, generator=torch.Generator().manual_seed(0))
 Y = (X.sum(1) > 0).long().numpy()
@@ -177,33 +180,37 @@ def edit_sample(folder):
 
 
 @pytest.mark.parametrize("version", ["0.7", "current"])
-@pytest.mark.parametrize(("kind", "standardise"), [("run", False), ("run", True), ("study", False)])
+@pytest.mark.parametrize("standardise", [False, True])
 def test_embeddings_from_another_device_resume_and_edited_samples_do_not(
-    kind, standardise, version, experiment, worker_calls, monkeypatch, tmp_path
+    standardise, version, experiment, worker_calls, monkeypatch, tmp_path
 ):
     experiment = experiment.replace(data={"standardise": standardise})
+    out = tmp_path / "out"
 
     def start(rounds):
-        longer = experiment.replace(federation={"rounds": rounds})
-        if kind == "run":
-            return fedgen.run(longer, tmp_path / "out", resume=True).state
-        return fedgen.sweep(longer, out=tmp_path / "out", seeds=1, runs_at_once=1).runs[0].state
+        return fedgen.run(experiment.replace(federation={"rounds": rounds}), out, resume=True).state
+
+    def change_seen_by_study():
+        # A study starts its runs in other processes, which do not have the mock GPU.
+        return DataCheck("it began").describe_change(SimpleNamespace(experiment=experiment), StoredRun(out))
 
     with encoding_on_cpu(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(encoded, "encode_on_worker", lambda jobs: None)
             assert start(rounds=1) == "completed"
-        (path,) = (tmp_path / "out").rglob("environment.json")
+        path = out / "environment.json"
         environment = json.loads(path.read_text())
         if version == "0.7":
             del environment["data"]["embedded"]
             path.write_text(json.dumps(environment))
         shutil.rmtree(tmp_path / "data")
         assert coordinator_of(experiment).dataset.sha256 != environment["data"]["sha256"]
-        assert start(rounds=2 if kind == "run" else 1) == "completed"
+        assert change_seen_by_study() == ""
+        assert start(rounds=2) == "completed"
         edit_sample(tmp_path)
+        assert "has changed" in change_seen_by_study()
         with pytest.raises(SettingError, match=r"data\.dataset .* has changed"):
-            start(rounds=3 if kind == "run" else 1)
+            start(rounds=3)
 
 
 def validating_rule(updates, model):
