@@ -6,6 +6,7 @@ host, as is everything that is saved, hashed, sent to another process or given t
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import sys
@@ -146,6 +147,12 @@ def gpus() -> int:
 def release_gpu_memory() -> None:
     """Give back the memory that torch has cached and does not use, for other processes on this GPU."""
     cuda.empty_cache()
+
+
+def free_unused_models() -> None:
+    """Free the models that only reference cycles keep alive, and give back their GPU memory."""
+    gc.collect()
+    release_gpu_memory()
 
 
 def gpu_bytes() -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -12,7 +11,7 @@ from torch import Tensor, nn
 from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
-from fedgen.machine.device import HOST, release_gpu_memory
+from fedgen.machine.device import HOST, free_unused_models
 from fedgen.machine.random_generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.changing_buffers import matching_names
 from fedgen.models.frozen_guard import FrozenChecksums
@@ -78,8 +77,7 @@ class SharedWeights:
         """Move the frozen weights of `original` to the host, as they would stay on a GPU beside those in use."""
         if any(not weight.is_cpu for weight in self.original.parameters()):
             vars(self)["original"] = self._place(HOST, torch.float32)
-            gc.collect()  # a module may be in reference cycles
-            release_gpu_memory()
+            free_unused_models()
 
     def _place(self, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
         def convert(weight: Tensor) -> Tensor:

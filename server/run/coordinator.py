@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -14,7 +13,7 @@ from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.defaults.resolve_auto import coordinates_on_host, resolve_device
 from fedgen.federation.model.gpu_trial import has_gpu_trials
 from fedgen.federation.trials.probe_result import ProbeResult
-from fedgen.machine.device import gpus, release_gpu_memory
+from fedgen.machine.device import free_unused_models, gpus
 from fedgen.models.hub.prompt_trial import without_prompt_trial
 from fedgen.server.run.backend import backend_of, confining_task, has_joined_ray, uses_cluster
 from fedgen.server.run.trial_worker import TrialWorker
@@ -38,7 +37,7 @@ def coordinator_of(experiment: Experiment) -> Federation:
         return federation
     data, client_split, probe = federation.data, federation.client_split, federation.probe
     del federation
-    _free_models()
+    free_unused_models()
     return Federation(experiment, data, client_split, probe=probe, on_host=on_host)
 
 
@@ -49,7 +48,7 @@ def _prepare(experiment: Experiment, worker: TrialWorker) -> Federation:
         return federation
     data, client_split, uses_ray = federation.data, federation.client_split, backend_of(federation).name == "ray"
     del federation
-    _free_models()
+    free_unused_models()
     if not (uses_ray and _can_get_gpu_worker(experiment)):
         return Federation(experiment, data, client_split, on_host=uses_ray)
     probe = worker.probe(resolve_device(pin_revisions(experiment)), data, client_split)
@@ -102,9 +101,3 @@ def _can_get_gpu_worker(experiment: Experiment) -> bool:
     except FedgenError:  # which the run reports when it needs the cluster
         return False
     return True
-
-
-def _free_models() -> None:
-    gc.collect()  # they are in reference cycles
-    if gpus():
-        release_gpu_memory()

@@ -6,7 +6,6 @@ processes get its results. It starts when it is first needed, and holds no model
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -21,7 +20,7 @@ from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.progress import say
-from fedgen.machine.device import release_gpu_memory
+from fedgen.machine.device import free_unused_models
 from fedgen.machine.faults import MachineFault
 from fedgen.server.pools.pool import Interrupt, results_or_raise
 from fedgen.server.pools.worker_records import OTHER_DATA, can_ship, is_shipped, with_fixed_reading_day
@@ -82,8 +81,7 @@ def _call_and_free_gpu(no_federation: object, shared: None, function: Callable[[
     try:
         return function()
     finally:
-        gc.collect()  # a model is in reference cycles
-        release_gpu_memory()
+        free_unused_models()
 
 
 def _probe(experiment: Experiment, shipped: tuple[Loaded, ClientSplit] | None, sha256: str) -> ProbeResult:

@@ -6,7 +6,6 @@ on the *host*, its CPU, with all CUDA calls redirected. If that fails because of
 
 from __future__ import annotations
 
-import gc
 import re
 import warnings
 from collections.abc import Iterator
@@ -30,7 +29,7 @@ from fedgen.federation.setup.client_optimizer import client_optimizer
 from fedgen.federation.trials.engine_choice import engine_of
 from fedgen.federation.trials.model_checks import first_samples
 from fedgen.federation.trials.probe_result import ProbeResult
-from fedgen.machine.device import HOST, device_of, gpu_errors, has_gpu, release_gpu_memory
+from fedgen.machine.device import HOST, device_of, free_unused_models, gpu_errors, has_gpu
 from fedgen.machine.process import Kernels
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
@@ -90,8 +89,7 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
         return _probe_on_host(experiment, dataset, streams, keys)
     with _comparable_kernels(), gpu_errors():
         probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
-    gc.collect()  # the model of the trial has reference cycles, and would stay on the GPU beside the next one
-    release_gpu_memory()
+    free_unused_models()
     return probe
 
 

@@ -6,7 +6,6 @@ difference between them only warns, unless the update's size differs more than f
 
 from __future__ import annotations
 
-import gc
 import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -22,7 +21,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import place_of
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.machine.device import GpuLost, OutOfMemory, gpu_errors, gpus, release_gpu_memory
+from fedgen.machine.device import GpuLost, OutOfMemory, free_unused_models, gpu_errors, gpus
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.pools.pool import BlockFailure, Interrupt
@@ -91,8 +90,7 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
         return TrialResult(error=description)
     finally:
         if experiment.training.on_gpu:
-            gc.collect()  # a model is in reference cycles
-            release_gpu_memory()
+            free_unused_models()
 
 
 def _on_training_device(source: Federation | Experiment) -> Federation:
