@@ -16,7 +16,7 @@ from released_code import call, extract_code
 
 from fedgen import resume
 
-RELEASE = "ab23f343942ffd7076907d18ea634a5d5ef0bf70"
+RELEASE = "33051e5cedd3c5fd8b4dcdd330c9659d443dba64"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
