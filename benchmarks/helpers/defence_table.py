@@ -18,6 +18,8 @@ Tables = Mapping[str, Mapping[str, Any]]
 
 TUNING_SEED = 100
 NO_ATTACK = "no attack"
+SERVER_STEPS = 20
+"""The steps per round of the server alone: ten times those of a client, so that it fits its samples."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +42,7 @@ def baselines(attackers: int) -> dict[str, Tables]:
         "mean of the honest clients alone": {"byzantine": {"clients": attackers, "attack": "garbage"}},
         "the server alone on its samples": {
             "aggregation": {"rule": f"{__name__}:ServerAlone"},
+            "training": {"steps": SERVER_STEPS},
             "federation": {"cohort": 1},
         },
     }
@@ -59,7 +62,9 @@ class Setting:
         experiment = self.experiment(seed).replace(**row).replace(training={"optimizer": {"name": "adam", "lr": rate}})
         if attack is not None:
             experiment = experiment.replace(byzantine={"clients": self.attackers, "attack": attack})
-        return 100 * (kept_run(experiment, self.home).metrics[metric] or 0)
+        accuracy = kept_run(experiment, self.home).metrics[metric]
+        assert accuracy is not None
+        return 100 * accuracy
 
     def best_rate(self, row: Tables) -> float:
         """Choose a row's rate on validation data without an attack, with a seed that is not reported."""

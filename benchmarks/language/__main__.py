@@ -2,7 +2,6 @@
 
 from benchmarks.helpers.harness import run_benchmark
 from benchmarks.language.attacked import attacked
-from benchmarks.language.defended_lora import defended_lora
 from benchmarks.language.dpo_cluster import dpo_cluster
 from benchmarks.language.four_clients import four_clients
 from benchmarks.language.lora_speed import lora_speed
@@ -19,9 +18,8 @@ PARTS = {
     "prompted": prompted,
     "lora_speed": lora_speed,
     "robust_lora": robust_lora,
-    "defended_lora": defended_lora,
     "dpo_cluster": dpo_cluster,
 }
 
 if __name__ == "__main__":
-    run_benchmark("language", ("torch", "transformers", "peft"), PARTS, ("robust_lora", "defended_lora"), seeds=3)
+    run_benchmark("language", ("torch", "transformers", "peft"), PARTS, ("robust_lora",), seeds=3)
