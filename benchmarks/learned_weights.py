@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 import torch
 from torch import Tensor, nn
 
-from benchmarks.helpers.defence_table import NO_ATTACK, TUNING_SEED, Setting, Tables
+from benchmarks.helpers.defence_table import NO_ATTACK, TUNING_SEEDS, Setting, Tables
 from benchmarks.helpers.harness import ROOT, Part, run_benchmark, table
 from fedgen import Experiment
 from fedgen.server.study.stress_test.suite import SUITE
@@ -109,8 +109,8 @@ def sampled(seeds: list[int], tiny: bool) -> str:
 
 
 def constants(seeds: list[int], tiny: bool) -> str:
-    """Mean validation accuracy (%) of `learned_weights` with other parameters, on seeds that no other part uses."""
-    own_seeds = [TUNING_SEED + seed for seed in seeds]
+    """Mean validation accuracy (%) of `learned_weights` with other parameters, on seeds that no other part reports."""
+    own_seeds = [TUNING_SEEDS[0] + seed for seed in seeds]
     attacks = {NO_ATTACK: None, "`gradient_ascent`": "gradient_ascent"}
     rows = []
     for model in MODELS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 from torch import Tensor
@@ -16,7 +17,7 @@ from fedgen.contracts import Aggregation, Context, Rows, Rule
 
 Tables = Mapping[str, Mapping[str, Any]]
 
-TUNING_SEED = 100
+TUNING_SEEDS = (100, 101, 102)
 NO_ATTACK = "no attack"
 SERVER_STEPS = 20
 """The steps per round of the server alone: ten times those of a client, so that it fits its samples."""
@@ -67,8 +68,16 @@ class Setting:
         return 100 * accuracy
 
     def best_rate(self, row: Tables) -> float:
-        """Choose a row's rate on validation data without an attack, with a seed that is not reported."""
-        return max(self.rates, key=lambda rate: self.accuracy(row, None, rate, TUNING_SEED, "validation_accuracy"))
+        """Choose a row's rate on validation data without an attack, with seeds that are not reported.
+
+        All rates run with the first seed, and the best two with the others too.
+        """
+
+        def score(rate: float, seeds: Sequence[int]) -> float:
+            return mean(self.accuracy(row, None, rate, seed, "validation_accuracy") for seed in seeds)
+
+        best_two = sorted(self.rates, key=lambda rate: score(rate, TUNING_SEEDS[:1]), reverse=True)[:2]
+        return max(best_two, key=lambda rate: score(rate, TUNING_SEEDS)) if len(best_two) > 1 else best_two[0]
 
     def compare(self, rules: Mapping[str, Tables], attacks: Mapping[str, object], seeds: Sequence[int]) -> str:
         """Return the test accuracies of the rules without an attack and under each, followed by the baselines."""
