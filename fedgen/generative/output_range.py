@@ -43,15 +43,21 @@ def _range_with_noise(
     layers = [layer for layer in copy.modules() if is_replaced(layer)]
     inside = {parameter for layer in layers for parameter in layer.parameters()}
     outside = [each for each in copy.parameters() if each not in inside and each.is_floating_point()]
-    results = []
-    for sign, factor in ((1, AMPLITUDE), (-1, -1)):
+
+    def outputs_of(sign: int, factor: float) -> Tensor:
         with ExitStack() as hooks, torch.no_grad(), own_global_generators(), cuda_as_host():
             seed_global_generators(0)
             for parameter in outside:
                 parameter.mul_(factor)
             for layer in layers:
                 hooks.enter_context(layer.register_forward_hook(partial(_noise_like, sign * AMPLITUDE)))
-            results.append(call(copy).flatten())
+            return call(copy).flatten()
+
+    results = outputs_of(1, AMPLITUDE), outputs_of(-1, -1)
+    if torch.equal(*results):  # a parameter that starts at zero, such as a gate, may have hidden the noise
+        for parameter in outside:
+            parameter.data.masked_fill_(parameter == 0, AMPLITUDE)
+        results = outputs_of(1, -1), outputs_of(-1, -1)
     values = torch.cat(results) if layers or outside else torch.empty(0)
     values = values[~values.isnan()]
     if not len(values) or values.min() == values.max():  # constant outputs show no activation

@@ -98,6 +98,30 @@ def test_the_last_activation_is_found_after_weights_that_are_no_layer_of_torch(n
     assert output_range(network(activation), lambda module: module(torch.ones(3, 2))) == expected
 
 
+class StartsAtZero(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.layer, self.zeros, self.function = nn.Linear(2, 4), nn.Parameter(torch.zeros(4)), function
+
+    def forward(self, x):
+        return self.function(self.layer(x), self.zeros)
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda features, zeros: torch.sigmoid(features @ zeros), "unit"),
+        (lambda features, zeros: torch.tanh(features * zeros), "symmetric"),
+        (lambda features, zeros: 0.5 + features * zeros, "linear"),
+        (lambda features, zeros: torch.linspace(0.1, 0.9, 4) + features * zeros, "linear"),
+        (lambda features, zeros: torch.linspace(-0.9, 0.9, 4) + features * zeros, "linear"),
+    ],
+    ids=["sigmoid", "tanh", "constant", "mean image", "signed mean image"],
+)
+def test_the_last_activation_is_found_after_weights_that_start_at_zero(function, expected):
+    assert output_range(StartsAtZero(function), lambda module: module(torch.ones(8, 2))) == expected
+
+
 @pytest.mark.parametrize("patches", [2, 4, 16])
 def test_the_mean_of_the_probabilities_of_patches_is_a_probability(patches):
     network = nn.Sequential(nn.Conv1d(1, 1, 1), Function(lambda x: x.sigmoid().mean((1, 2))))
