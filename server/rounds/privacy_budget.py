@@ -134,7 +134,7 @@ def explain_overspending(federation: Federation, ledger: Ledger, round: int, att
     before = ledger.epsilon(privacy.delta, unit)
     key = "epsilon" if privacy.epsilon_budget is None else "epsilon_budget"
     return (
-        f"{round_name(round)} would bring epsilon from {before:.3g} to {after:.3g} for every {unit}, "
+        f"the next round would bring epsilon from {before:.3g} to {after:.3g} for every {unit}, "
         f"and privacy.{key} = {privacy.budget:g}; a larger privacy.epsilon_budget lets `fedgen resume` continue"
     )
 

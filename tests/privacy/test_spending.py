@@ -85,6 +85,7 @@ def test_a_budget_ends_a_run_and_a_larger_one_lets_it_continue(
     result = run_in(tiny(privacy={**CENTRAL, "epsilon_budget": allowed}, federation=everyone), "bounded")
     assert (result.state, result.rounds) == ("completed", 3)
     assert "epsilon_budget" in result.message
+    assert "the next round" in result.message
     again = resume(result.folder)
     assert (again.rounds, again.message) == (3, result.message)
     assert again.sha256 == result.sha256
