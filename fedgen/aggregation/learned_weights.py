@@ -121,7 +121,7 @@ class LearnedWeights(BaseRule):
         if not rows:
             return []
         lowest = sorted(rows, key=itemgetter(1))[:MAX_REPORTED_CLIENTS]
-        title = "The clients with the lowest learned weights, where 1 is the equal share"
+        title = "The clients with the lowest learned weights (1 is the equal share; rounds of exclusion do not count)"
         return [
             Table("learned-weights", title, ("client", "mean weight", "rounds weighed", "last logit"), tuple(lowest))
         ]

@@ -26,7 +26,7 @@ class GradientAscent(BaseAttack):
     g_i <- m + strength * r * u_i / |u_i| for Byzantine i
 
     m is the mean of the honest rows, and r the median distance of their parameters from it. u_i is the gradient on
-    `samples` of the attacker's samples, at the model from which it has trained. The steps are as long as honest
+    `samples` of the attacker's samples, at the global model, or in gossip at its own. The steps are as long as honest
     deviations and differ from each other, so a rule that compares updates sees clients with unusual data. Longer steps
     mostly get the attackers excluded. Without honest rows or gradients, as in a setup exchange, nothing is changed.
 

@@ -30,8 +30,8 @@ class AttackContext:
         receiver: The peer that receives these rows, if Byzantine peers send each neighbour a different model.
         start: [n, d], the models from which training started, if the rows are models rather than updates.
         gradients: [k, p] on the host, for an attack with `gradient_samples`: the gradient of the training loss of each
-            of the k Byzantine clients, for the p parameters with which a row begins. It is taken at the model from
-            which the client has trained. Setup exchanges and the answers to a peer that rejoins gossip have none.
+            of the k Byzantine clients, for the p parameters with which a row begins. It is taken at the global model,
+            or in gossip at the peer's own. Setup exchanges and the answers to a peer that rejoins gossip have none.
     """
 
     byzantine: Tensor

@@ -47,7 +47,7 @@ def check_target_types(
                 fitting.append(other_name)
     remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
     if component_kind == "attack":
-        remedy = f"write a data attack as a function of one `sample`, which suits all targets, {remedy}"
+        remedy = f"{remedy}. A data attack suits all targets if you write it as a function of one `sample`"
     if isinstance(component, type) and issubclass(component, LabelPartition):
         remedy = f"name a column of categories as data.partition.by, or {remedy}"
     raise SettingError(

@@ -146,6 +146,8 @@ _OTHER_STATE = feature(
     "training.method",
 )
 _NO_LOSS_GRADIENT = "it needs the gradient of a single training loss, which fedgen does not compute for these clients"
+_BUCKETING = part_is("aggregation.wrappers", "bucketing")
+_OTHER_BUCKETS = "the rule remembers each client, but would get buckets whose clients change in every round"
 _DIFFUSION = method("exact_diffusion")
 _RARE_INPUTS = part_is("aggregation.wrappers", "rare_inputs")
 _OTHER_NETWORKS = 'set model.networks = "dcgan28", "dcgan32" or "mlp"'
@@ -374,6 +376,11 @@ TABLE: tuple[Combination, ...] = (
          _OTHER_METHOD | _BEYOND_MOMENTUM | f.SERVER_FUNCTION | any_set("federation.server_optimizer") | f.BUFFER,
          "the rule tries the global model plus a mean of the updates, and the next model would be another one",
          "use plain FedAvg, or choose another rule"),
+        (f.LOSS_GRADIENT_RULE, feature("without `root_samples`", lambda s: not f.ROOT_SAMPLES.find(s)),
+         "the gradient is that of the loss on these samples", "give the rule a positive root_samples"),
+        (part_is("aggregation.rule", "learned_weights"), _BUCKETING, _OTHER_BUCKETS, "leave bucketing out"),
+        (f.GRADIENT_ATTACK, feature("without `omniscient`", lambda s: not s.built("attack").omniscient),
+         "only an omniscient attack gets gradients", "set omniscient = True in its class"),
         (f.GRADIENT_ATTACK, f.GENERATIVE | f.NO_GRADIENTS | f.CUSTOM_LOOP, _NO_LOSS_GRADIENT, "choose another attack"),
         (f.GRADIENT_ATTACK, _OTHER_STATE, "the attack adds a gradient to an update of the model",
          "choose another attack"),
@@ -561,6 +568,11 @@ TABLE: tuple[Combination, ...] = (
         (f.HIGH_SERVER_MOMENTUM, f.GOSSIP, f.COARSE_COMPRESSION, f.LARGE_CONSENSUS_STEP,
          "momentum amplifies the lag of the compressed copies, and training can diverge",
          "lower the momentum, or set gossip.consensus_step = 0.1"),
+        (part_is("aggregation.rule", "foolsgold", having="`history`", holds=lambda params: params["history"])
+         | part_is("aggregation.rule", "fldetector"), _BUCKETING, _OTHER_BUCKETS, "leave bucketing out"),
+        (f.CHANGES_EMBEDDINGS, f.EMBEDDINGS,  # only a stored run gets this far
+         "no text or image has the changed features, so the attack's success is overstated",
+         "repeat the run with the encoder inside the model"),
         (f.SERVER_FUNCTION, f.NONLINEAR | f.ROBUST,
          "the rule protects only the aggregate, and the function gets `sent` and `model` of every admitted reply",
          "check them there, as Byzantine clients are among them"),

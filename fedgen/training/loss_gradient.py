@@ -16,12 +16,16 @@ def loss_gradient(trainer: Trainer, block: Block, sample_count: int) -> Tensor:
     """Return the gradient [p] of the mean loss of a block's only client, for the p parameters of its starting model.
 
     The loss is that of up to `sample_count` of its samples, which are drawn for each round. They pass through the model
-    as in training: in training mode, and in batches that therefore fit into memory. Whatever these passes change, such
-    as running statistics, is discarded. Dropout is seeded, so that a round has the same masks for every model.
+    as in training: in training mode, and in batches that therefore fit into memory. With `drop_last`, all batches are
+    full, and there is at least one. Whatever these passes change, such as running statistics, is discarded. Dropout is
+    seeded, so that a round has the same masks for every model.
     """
     order = block.uniform("gradient_samples", block.longest)[0].argsort(stable=True)
-    places = block.samples.index[0, order[: max(sample_count, trainer.model.smallest_batch)]]
-    batch_count = min(ceil(len(places) / trainer.batch_size), len(places) // trainer.model.smallest_batch)
+    smallest_batch = trainer.batch_size if trainer.drop_last else trainer.model.smallest_batch
+    places = block.samples.index[0, order[: max(sample_count, smallest_batch)]]
+    if trainer.drop_last:
+        places = places[: len(places) - len(places) % trainer.batch_size]
+    batch_count = min(ceil(len(places) / trainer.batch_size), len(places) // smallest_batch)
     batches = places.tensor_split(max(1, batch_count))
     seeds = block.streams.words("gradient_passes", block.round, block.clients, len(batches)).astype("int64")
     (objective,) = trainer.model.objectives

@@ -30,7 +30,7 @@ def root_gradient(session: Session, start: Tensor, update: Tensor) -> Tensor:
 def attacker_gradients(session: Session, broadcast: Broadcast, senders: Tensor) -> dict[int, Tensor]:
     """Return client -> gradient [p] on the host, for the attackers among senders[n], if the attack uses gradients.
 
-    Each is taken at the model from which the attacker has trained. Setup exchanges have none.
+    Each is taken at the global model, or in gossip at the attacker's own. Setup exchanges have none.
     """
     federation = session.federation
     round = session.run_state.round

@@ -13,13 +13,16 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.aggregation.learned_weights import CLIENTS, RECORDS, LearnedWeights, capped_softmax
+from fedgen.aggregation.median import Median
 from fedgen.attacks.alie import ALittleIsEnough
 from fedgen.contracts import AttackContext, Context
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.robustness_notes import learned_weights_note
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 from fedgen.server.store.logs import read_lines
+from fedgen.settings.conflicts import combination_notes
 
 RULE = {"rule": "learned_weights"}
 
@@ -210,6 +213,35 @@ def test_it_is_refused_where_it_cannot_work(tables, words, tiny, run_in):
     with pytest.raises(SettingError) as caught:
         run_in(tiny(aggregation=RULE, **tables))
     assert not missing(str(caught.value), "learned_weights", words)
+
+
+def test_it_is_refused_with_buckets(tiny):
+    with pytest.raises(SettingError, match=r"learned_weights.*bucketing"):
+        Federation(tiny(aggregation={**RULE, "wrappers": ["bucketing"]}, federation={"cohort": 1.0}))
+
+
+@pytest.mark.parametrize(
+    ("rule", "warns"),
+    [("foolsgold", True), ("fldetector", True), ({"name": "foolsgold", "history": False}, False), ("median", False)],
+)
+def test_other_rules_that_remember_clients_warn_of_buckets(rule, warns, tiny):
+    federation = Federation(tiny(aggregation={"rule": rule, "wrappers": ["bucketing"]}, federation={"cohort": 1.0}))
+    assert any("buckets" in note for note in combination_notes(federation.experiment, federation)) == warns
+
+
+class WithoutSamples(Median):
+    uses_loss_gradient = True
+
+
+def test_a_custom_rule_needs_samples_for_its_gradient(tiny):
+    with pytest.raises(SettingError, match="root_samples"):
+        Federation(tiny(aggregation={"rule": WithoutSamples}))
+
+
+@pytest.mark.parametrize(("clients", "cohort", "is_open"), [(12, 1.0, False), (12, 6, True), (4, 1.0, True)])
+def test_its_note_names_alie_unless_history_can_exclude_a_client(clients, cohort, is_open, tiny):
+    federation = Federation(tiny(aggregation=RULE, data={"clients": clients}, federation={"cohort": cohort}))
+    assert ("ALIE" in learned_weights_note(federation)) == is_open
 
 
 def test_it_is_refused_without_an_honest_majority(tiny, run_in):

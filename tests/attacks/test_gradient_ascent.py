@@ -16,6 +16,7 @@ from fedgen import registry
 from fedgen.attacks.gradient_ascent import GradientAscent
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.robustness_notes import undefended_note
 from fedgen.machine.native.library import missing as missing_native_library
 from fedgen.server.study.stress_test.cases import plan_cases
 from fedgen.training.loss_gradient import loss_gradient
@@ -86,6 +87,24 @@ def test_each_round_draws_other_samples(federation):
     assert torch.linalg.matrix_rank(first[:640].view(10, 64)) == 1  # the outer product of a single sample
 
 
+@pytest.mark.parametrize(
+    ("drop_last", "sample_count", "sizes"), [(False, 30, [8, 8, 7, 7]), (True, 30, [8, 8, 8]), (True, 3, [8])]
+)
+def test_the_batches_are_full_with_drop_last(drop_last, sample_count, sizes, tiny, monkeypatch):
+    federation = Federation(tiny(training={"batch_size": 8, "drop_last": drop_last}))
+    trainer, seen = federation.learner.trainer, []
+    block = federation.block(torch.tensor([3]), federation.method.initial_state(0)["model"], {}, 0)
+    gradients = type(trainer).gradients
+
+    def recording(self, objective, start, samples, seed):
+        seen.append(samples.index.shape[1])
+        return gradients(self, objective, start, samples, seed)
+
+    monkeypatch.setattr(type(trainer), "gradients", recording)
+    loss_gradient(trainer, block, sample_count)
+    assert seen == sizes
+
+
 def test_appended_columns_and_useless_gradients_get_the_honest_mean():
     rows = [[1.0, 2.0, 100.0], [1.0, -2.0, -300.0], *[[9.0, 9.0, 9.0]] * 3]
     gradients = [[0.0, 7.0], [0.0, 0.0], [torch.inf, 1.0]]
@@ -126,6 +145,21 @@ def test_it_is_refused_without_a_training_loss(tables, tiny):
     with pytest.raises(SettingError) as caught:
         Federation(tiny(byzantine=ATTACK, **tables))
     assert not missing(str(caught.value), "gradient_ascent", "single training loss")
+
+
+class NotOmniscient(GradientAscent):
+    omniscient = False
+
+
+def test_an_attack_with_gradients_must_be_omniscient(tiny):
+    with pytest.raises(SettingError, match="omniscient = True"):
+        Federation(tiny(byzantine={**ATTACK, "attack": NotOmniscient}))
+
+
+@pytest.mark.parametrize(("mode", "is_named"), [("star", True), ("gossip", False)])
+def test_an_undefended_server_is_told_of_the_rule_that_withstands_it(mode, is_named, tiny):
+    note = undefended_note(Federation(tiny(byzantine=ATTACK, federation={"mode": mode})))
+    assert ("auto" in note, "learned_weights" in note) == (True, is_named)
 
 
 def test_a_stress_test_skips_it_with_the_reason(tiny):

@@ -16,8 +16,10 @@ from fedgen.attacks.triggers import WordsInPair
 from fedgen.contracts import Attack
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.language.text_pairs import TokenPairs
+from fedgen.federation.notes.collect import notes
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.store.corrections import CORRECTED, faults_of
+from fedgen.server.study.stress_test.cases import plan_cases
 
 # Embeddings
 
@@ -69,6 +71,21 @@ def test_a_custom_attack_must_not_change_embeddings(attack, run_with_cache):
     with pytest.raises(SettingError) as caught:
         run_with_cache(embedded(attack))
     assert not missing(str(caught.value), "byzantine.attack", "embeddings", "raw = true")
+
+
+def test_only_a_new_stress_test_refuses_it(tmp_path):
+    experiment = embedded("none").replace(runtime={"data_dir": str(tmp_path)})
+    with pytest.raises(SettingError, match=r"does not apply.*embeddings"):
+        plan_cases(experiment, ["mean"], [f"{__name__}:stripe"], quick=False)
+    assert plan_cases(experiment, ["mean"], [f"{__name__}:stripe"], quick=False, version=3).skipped == {}
+
+
+@pytest.mark.parametrize(
+    ("attack", "warns"), [(stripe, True), (relabel, False), ({"name": stripe, "raw": True}, False)]
+)
+def test_a_stored_run_is_warned_of_it(attack, warns, tmp_path):
+    federation = check_federation(embedded(attack).replace(runtime={"data_dir": str(tmp_path)}))
+    assert any("overstated" in note for note in notes(federation)) == warns
 
 
 def test_a_function_that_fails_on_embeddings_is_told_what_it_got(run_with_cache):
@@ -188,14 +205,27 @@ def test_only_a_new_run_refuses_a_pattern_on_pairs(setting, folder):
         check_federation(experiment, begins=True)
 
 
+@pytest.mark.transformers
+def test_a_stress_test_on_pairs_skips_the_attacks_on_images(folder):
+    experiment = attacked(folder, "pairs", "none").replace(data={"clients": 4}, federation={"cohort": 1.0})
+    plan = plan_cases(experiment, ["mean"], [], quick=False)
+    assert "the trigger is words" in plan.skipped["optimized_trigger"]
+    assert "backdoor" not in plan.skipped
+
+
 def trigger_answer(sample, trigger=9, answer=10):  # the example of docs/howto/own-attack.md
     x, y = sample
     first = int((y != -100).nonzero()[0])
     x[first // 2] = trigger
-    x[first + 1] = y[first] = answer
+    x[first + 1 : first + 2] = y[first] = answer  # the slice is empty if `x` ends before
     return x, y
 
 
 @pytest.mark.transformers
 def test_a_function_of_one_sample_poisons_chat(folder, run_in):
     assert "backdoor_loss" in run_in(attacked(folder, "chat", trigger_answer)).metrics
+
+
+def test_that_function_takes_an_answer_that_was_cut_to_one_token():
+    x, y = trigger_answer((torch.tensor([1, 2, 3]), torch.tensor([-100, -100, 4])))
+    assert (x.tolist(), y.tolist()) == ([1, 9, 3], [-100, -100, 10])

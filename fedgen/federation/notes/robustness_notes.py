@@ -24,7 +24,10 @@ def undefended_note(federation: Federation) -> str:
     if not is_attacked or not federation.rule.linear or _method_bypasses_rule(federation):
         return ""
     rule = experiment.aggregation.rule.name
-    return f'Byzantine clients attack, and {rule!r} withstands none; for a defence, set aggregation.rule = "auto"'
+    defence = '"auto"'
+    if federation.attack.gradient_samples and not experiment.merges_models:
+        defence += ', or "learned_weights" if clients use Adam'
+    return f"Byzantine clients attack, and {rule!r} withstands none; for a defence, set aggregation.rule = {defence}"
 
 
 def _method_bypasses_rule(federation: Federation) -> bool:
@@ -57,8 +60,9 @@ def learned_weights_note(federation: Federation) -> str:
     section = federation.experiment.aggregation
     if section.rule.name != "learned_weights":
         return ""
-    has_history = any(each.name == "history" for each in section.wrappers)
-    limits = "backdoors" if has_history else "backdoors, or without 'history' a slow bias such as that of ALIE"
+    limits = "backdoors"
+    if not section.f or all(each.name != "history" for each in section.wrappers):
+        limits += ", nor a slow bias such as that of ALIE, which needs 'history' with a positive f"
     return (
         f"aggregation.rule is {name_with_wrappers(section.rule, section.wrappers)} with f = {section.f}; it trusts "
         f"{federation.rule.root_samples} held-out samples of the server, and does not stop {limits}"

@@ -25,20 +25,21 @@ from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.study.stress_test.attacks import is_backdoor, needs_own_baseline
 from fedgen.server.study.stress_test.flower_app import CohortSchedule
-from fedgen.settings.conflicts import check_combinations
+from fedgen.settings.combinations import Stage
+from fedgen.settings.conflicts import check_combinations, find_conflicts
 from fedgen.settings.experiment import Experiment, with_values
 
 
 def inapplicable_attacks(
-    experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None
+    experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None, stage: Stage
 ) -> dict[str, str]:
-    """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
+    """Return the attacks that do not apply to the experiment's data, model or method by a stage, with the reasons."""
     with restoring_torch_settings(), without_loading_large_models(), preparing_on_worker(experiment):
         federation = Federation(with_values(experiment, byzantine={"attack": "none"}), on_host=True)
     reasons = {}
     for name, table in tables.items():
         try:
-            attack = _build_checked_attack(with_values(experiment, byzantine={"attack": table}), federation)
+            attack = _build_checked_attack(with_values(experiment, byzantine={"attack": table}), federation, stage)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue
@@ -50,14 +51,17 @@ def inapplicable_attacks(
     return reasons
 
 
-def _build_checked_attack(attacked: Experiment, federation: Federation) -> Attack:
+def _build_checked_attack(attacked: Experiment, federation: Federation, stage: Stage) -> Attack:
     """Build the attack of an experiment with the checks that its run would make. Raises SettingError."""
     choice = attacked.byzantine.attack
     check_targets(attacked, federation.run_info.targets)
     check_combinations(attacked)
     supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
     attack: Attack = registry.build("attack", choice.name, choice.params, **supplied)
-    check_combinations(attacked, SimpleNamespace(attack=attack))  # now also those that depend on the built attack
+    built = SimpleNamespace(attack=attack, run_info=federation.run_info, dataset=federation.dataset)
+    without_attack = find_conflicts(federation.unresolved, federation, stage)
+    if conflicts := [each for each in find_conflicts(attacked, built, stage) if each not in without_attack]:
+        raise SettingError("\n".join(conflicts))
     prepare_poisoning(SamplePoisoning(), attack, federation.dataset)  # raises if it cannot poison these samples
     return attack
 

@@ -34,6 +34,7 @@ from fedgen.server.study.stress_test.suite import (
     StressPlan,
     Threat,
 )
+from fedgen.settings.combinations import Stage
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import AggregationSection
 
@@ -61,7 +62,8 @@ def plan_cases(
     threat = Threat.of(experiment, schedule)  # which clients attack, and how many in a round
     defences = settings_by_rule(experiment, rules, threat, schedule, keeps_zero_f)
     tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **extra_attacks}.items()}
-    inapplicable = inapplicable_attacks(experiment, tables, schedule)
+    stage = Stage.NEW_RUN if version >= 4 else Stage.BUILD  # an earlier test keeps attacks that a new run refuses
+    inapplicable = inapplicable_attacks(experiment, tables, schedule, stage)
 
     # An attack that does not apply is refused if the user has named it, and otherwise skipped.
     refused = [name for name in (*names, *extra_attacks) if name in inapplicable]
