@@ -115,7 +115,7 @@ def constants(seeds: list[int], tiny: bool) -> str:
     rows = []
     for model in MODELS:
         task = setting(model, tiny)
-        rate = task.best_rate(RULES["`learned_weights`"])
+        rate = task.best_rates(RULES["`learned_weights`"])[0]
         for variant in VARIANTS:
             row = {"aggregation": {"rule": {"name": "learned_weights", **variant}}}
             cells = [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from math import isclose
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -67,8 +68,8 @@ class Setting:
         assert accuracy is not None
         return 100 * accuracy
 
-    def best_rate(self, row: Tables) -> float:
-        """Choose a row's rate on validation data without an attack, with seeds that are not reported.
+    def best_rates(self, row: Tables) -> list[float]:
+        """Return a row's best rate, or both of a tie, on validation data without an attack and with unreported seeds.
 
         All rates run with the first seed, and the best two with the others too.
         """
@@ -77,14 +78,17 @@ class Setting:
             return mean(self.accuracy(row, None, rate, seed, "validation_accuracy") for seed in seeds)
 
         best_two = sorted(self.rates, key=lambda rate: score(rate, TUNING_SEEDS[:1]), reverse=True)[:2]
-        return max(best_two, key=lambda rate: score(rate, TUNING_SEEDS)) if len(best_two) > 1 else best_two[0]
+        if len(best_two) == 1:
+            return best_two
+        scores = {rate: score(rate, TUNING_SEEDS) for rate in sorted(best_two)}
+        return [rate for rate in scores if isclose(scores[rate], max(scores.values()), abs_tol=1e-3)]
 
     def compare(self, rules: Mapping[str, Tables], attacks: Mapping[str, object], seeds: Sequence[int]) -> str:
         """Return the test accuracies of the rules without an attack and under each, followed by the baselines."""
         rows = []
         for name, row in {**rules, **baselines(self.attackers)}.items():
-            rate = self.best_rate(row)
             met = [None, *attacks.values()] if name in rules else [None]
-            cells = [spread([self.accuracy(row, attack, rate, seed) for seed in seeds]) for attack in met]
-            rows.append((name, rate, *cells, *[""] * (1 + len(attacks) - len(cells))))
+            for rate in self.best_rates(row):
+                cells = [spread([self.accuracy(row, attack, rate, seed) for seed in seeds]) for attack in met]
+                rows.append((name, rate, *cells, *[""] * (1 + len(attacks) - len(cells))))
         return table(("rule", "rate", NO_ATTACK, *attacks), rows)
