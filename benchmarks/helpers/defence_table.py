@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isclose
 from pathlib import Path
 from statistics import mean
@@ -22,6 +22,9 @@ TUNING_SEEDS = (100, 101, 102)
 NO_ATTACK = "no attack"
 SERVER_STEPS = 20
 """The steps per round of the server alone: ten times those of a client, so that it fits its samples."""
+SERVER_RATES = (0.0003, 0.001)
+"""The lower rates that the server alone tries too, as it takes more steps."""
+SERVER_ALONE = "the server alone on its samples"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +45,7 @@ def baselines(attackers: int) -> dict[str, Tables]:
     """Return the rows that attacks do not affect. Admission rejects NaN, which leaves the honest clients."""
     return {
         "mean of the honest clients alone": {"byzantine": {"clients": attackers, "attack": "garbage"}},
-        "the server alone on its samples": {
+        SERVER_ALONE: {
             "aggregation": {"rule": f"{__name__}:ServerAlone"},
             "training": {"steps": SERVER_STEPS},
             "federation": {"cohort": 1},
@@ -88,7 +91,8 @@ class Setting:
         rows = []
         for name, row in {**rules, **baselines(self.attackers)}.items():
             met = [None, *attacks.values()] if name in rules else [None]
-            for rate in self.best_rates(row):
+            tuning = replace(self, rates=[*SERVER_RATES, *self.rates]) if name == SERVER_ALONE else self
+            for rate in tuning.best_rates(row):
                 cells = [spread([self.accuracy(row, attack, rate, seed) for seed in seeds]) for attack in met]
                 rows.append((name, rate, *cells, *[""] * (1 + len(attacks) - len(cells))))
         return table(("rule", "rate", NO_ATTACK, *attacks), rows)
