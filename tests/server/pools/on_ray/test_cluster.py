@@ -27,6 +27,7 @@ from sockets import listening
 
 from fedgen import resume, run
 from fedgen.server.experiment_file import load_experiment
+from fedgen.server.pools.project.files import SMALL_BYTES
 from fedgen.server.store.logs import read_lines
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("nodes")]
@@ -211,7 +212,8 @@ def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
     for folder, shift in ((table, 0), (other, 1)):
         folder.mkdir()
         rows = [f"{number % 7 + shift},{number % 5},{'ab'[number % 2]}" for number in range(200)]
-        (folder / "table.csv").write_text("\n".join(["x,y,target", *rows]))
+        padding = "\n" * SMALL_BYTES  # a small file would travel with the project
+        (folder / "table.csv").write_text("\n".join(["x,y,target", *rows, padding]))
     numpy = Path(np.__file__).with_name("version.py")
     newer = tmp_path / "version.py"
     newer.write_text(numpy.read_text().replace(np.__version__, "9.9.9"))
