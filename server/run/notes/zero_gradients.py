@@ -1,8 +1,9 @@
-"""Finds the trained tensors whose gradient is exactly zero at the end of a run, by one backward pass."""
+"""Finds the trained tensors whose gradient is exactly zero at the end of a run, on one batch."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -42,13 +43,20 @@ def find_zero_gradients(federation: Federation, final: Tensors) -> set[str]:
 
 def _try_gradients(federation: Federation, final: Tensors) -> dict[str, bool]:
     """Return for each trained parameter that the loss of some training samples reaches whether it has a gradient."""
-    model = federation.learner.model
-    count = min(MAX_SAMPLES, federation.learner.trainer.batch_size, int(federation.counts.sum()))
-    x, y = first_samples(federation.dataset, model, max(count, model.smallest_batch))
+    model, trainer = federation.learner.model, federation.learner.trainer
+    count = max(min(MAX_SAMPLES, trainer.batch_size, int(federation.counts.sum())), model.smallest_batch)
+    x, y = first_samples(federation.dataset, model, count)
+    # As in training, micro-batches keep the passes within the memory plan.
+    passes = max(1, min(ceil(len(x) / (trainer.micro_batch_size or count)), len(x) // model.smallest_batch))
+    has_gradient: dict[str, bool] = {}
     with model.trial_module() as module, isolated_rng(), torch.enable_grad():
         parameters = {name: module.get_parameter(name) for name in model.parameters.shapes}
         for name, parameter in parameters.items():
             parameter.data = final[name].to(parameter, copy=True)
-        loss = model.batch_loss(module, x, y)
-        gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, [*parameters.values()], allow_unused=True)
-    return {name: bool(each.any()) for name, each in zip(parameters, gradients, strict=True) if each is not None}
+        for batch in zip(x.tensor_split(passes), y.tensor_split(passes), strict=True):
+            loss = model.batch_loss(module, *batch)
+            gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, [*parameters.values()], allow_unused=True)
+            for name, gradient in zip(parameters, gradients, strict=True):
+                if gradient is not None:
+                    has_gradient[name] = has_gradient.get(name, False) or bool(gradient.any())
+    return has_gradient

@@ -6,6 +6,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedgen
+from fedgen.federation import Federation
+from fedgen.server.run.notes.zero_gradients import find_zero_gradients
 
 Y = torch.arange(120) % 3
 X = torch.eye(3, 8)[Y] + 0.5 * torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
@@ -81,3 +83,17 @@ CORRECT = {
 @pytest.mark.parametrize("model", CORRECT.values(), ids=CORRECT)
 def test_correct_programs_stay_quiet(model, tmp_path):
     assert not warn(tmp_path, model)
+
+
+def test_the_gradient_is_tried_in_micro_batches(tiny, monkeypatch):
+    federation = Federation(tiny(training={"batch_size": 8, "micro_batch_size": 3}))
+    model, sizes = federation.learner.model, []
+    batch_loss = type(model).batch_loss
+
+    def recording(self, module, x, y):
+        sizes.append(len(x))
+        return batch_loss(self, module, x, y)
+
+    monkeypatch.setattr(type(model), "batch_loss", recording)
+    assert find_zero_gradients(federation, model.layout.view(federation.method.initial_state(0)["model"])) == set()
+    assert sizes == [3, 3, 2]
