@@ -26,7 +26,7 @@ def undefended_note(federation: Federation) -> str:
     rule = experiment.aggregation.rule.name
     defence = '"auto"'
     if federation.attack.gradient_samples and not experiment.merges_models:
-        defence += ', or "learned_weights" if clients use Adam'
+        defence += ', or "learned_weights" for plain FedAvg whose clients use Adam'
     return f"Byzantine clients attack, and {rule!r} withstands none; for a defence, set aggregation.rule = {defence}"
 
 

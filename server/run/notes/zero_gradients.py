@@ -59,4 +59,5 @@ def _try_gradients(federation: Federation, final: Tensors) -> dict[str, bool]:
             for name, gradient in zip(parameters, gradients, strict=True):
                 if gradient is not None:
                     has_gradient[name] = has_gradient.get(name, False) or bool(gradient.any())
+            del gradients  # before the next pass allocates its own
     return has_gradient
