@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import ceil
 
 import numpy as np
 import torch
@@ -73,6 +74,17 @@ def draw_batches(
     order = np.concatenate([_shuffle_epoch(block, epoch, batch_size, samples) for epoch in range(passes)], axis=1)
     flat = np.minimum(epoch, passes - 1)[..., None] * samples + np.minimum(position, samples - 1)
     return Batches(np.take_along_axis(order, flat.reshape(len(flat), -1), axis=1).reshape(flat.shape), sizes)
+
+
+def count_passes(samples: int, largest: int | None, smallest: int) -> int:
+    """Return into how many nearly equal parts to split samples, so that none has more than `largest` of them.
+
+    `smallest` takes precedence, as BatchNorm needs two samples.
+
+    >>> count_passes(8, 3, smallest=1), count_passes(5, 2, smallest=2), count_passes(8, None, smallest=1)
+    (3, 2, 1)
+    """
+    return max(1, min(ceil(samples / (largest or samples)), samples // smallest))
 
 
 def batches_per_epoch(counts: Array, batch_size: int, smallest: int, drop_last: bool = False) -> Array:

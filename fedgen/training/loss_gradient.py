@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil
 
 import torch
 from torch import Tensor
 
 from fedgen.contracts import Block
+from fedgen.training.batches import count_passes
 from fedgen.training.trainer import Trainer
 
 
@@ -25,8 +25,7 @@ def loss_gradient(trainer: Trainer, block: Block, sample_count: int) -> Tensor:
     places = block.samples.index[0, order[: max(sample_count, smallest_batch)]]
     if trainer.drop_last:
         places = places[: len(places) - len(places) % trainer.batch_size]
-    batch_count = min(ceil(len(places) / trainer.batch_size), len(places) // smallest_batch)
-    batches = places.tensor_split(max(1, batch_count))
+    batches = places.tensor_split(count_passes(len(places), trainer.batch_size, smallest_batch))
     seeds = block.streams.words("gradient_passes", block.round, block.clients, len(batches)).astype("int64")
     (objective,) = trainer.model.objectives
     gradient = block.start.new_zeros(trainer.model.parameters.size)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from math import ceil
 from typing import ClassVar
 
 import torch
@@ -22,6 +21,7 @@ from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.training.batches import count_passes
 from fedgen.training.engine_interface import OptimizerStep, Task, Trained
 from fedgen.training.engines.workspace import Workspace
 from fedgen.training.loader import client_batches
@@ -102,8 +102,7 @@ def _backward(
 ) -> list[Tensor]:
     """Accumulate the gradient of the batch's mean loss. Return the samples' losses, by micro-batch."""
     batch_size = len(y)
-    micro_batches = ceil(batch_size / (task.micro_batch_size or batch_size))
-    micro_batches = min(micro_batches, batch_size // task.model.smallest_batch)  # BatchNorm needs two samples
+    micro_batches = count_passes(batch_size, task.micro_batch_size, task.model.smallest_batch)
     sample_weights = objective.shares(y)
     if micro_batches <= 1:
         losses = weight_losses(objective.losses(workspace.module, x, y, noise), sample_weights)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import ceil
 
 import torch
 from torch import Tensor
@@ -15,6 +14,7 @@ from fedgen.federation import Federation
 from fedgen.federation.trials.model_checks import first_samples
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.parameters import Tensors
+from fedgen.training.batches import count_passes
 
 MAX_WEIGHTS = 1 << 27
 """The most weights, frozen ones included, of a model for which the coordinator computes a gradient."""
@@ -47,7 +47,7 @@ def _try_gradients(federation: Federation, final: Tensors) -> dict[str, bool]:
     count = max(min(MAX_SAMPLES, trainer.batch_size, int(federation.counts.sum())), model.smallest_batch)
     x, y = first_samples(federation.dataset, model, count)
     # As in training, micro-batches keep the passes within the memory plan.
-    passes = max(1, min(ceil(len(x) / (trainer.micro_batch_size or count)), len(x) // model.smallest_batch))
+    passes = count_passes(len(x), trainer.micro_batch_size, model.smallest_batch)
     has_gradient: dict[str, bool] = {}
     with model.trial_module() as module, isolated_rng(), torch.enable_grad():
         parameters = {name: module.get_parameter(name) for name in model.parameters.shapes}
