@@ -36,10 +36,12 @@ def inapplicable_attacks(
     """Return the attacks that do not apply to the experiment's data, model or method by a stage, with the reasons."""
     with restoring_torch_settings(), without_loading_large_models(), preparing_on_worker(experiment):
         federation = Federation(with_values(experiment, byzantine={"attack": "none"}), on_host=True)
+    other_conflicts = find_conflicts(federation.unresolved, federation, stage)
     reasons = {}
     for name, table in tables.items():
         try:
-            attack = _build_checked_attack(with_values(experiment, byzantine={"attack": table}), federation, stage)
+            attacked = with_values(experiment, byzantine={"attack": table})
+            attack = _build_checked_attack(attacked, federation, stage, other_conflicts)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue
@@ -51,16 +53,17 @@ def inapplicable_attacks(
     return reasons
 
 
-def _build_checked_attack(attacked: Experiment, federation: Federation, stage: Stage) -> Attack:
-    """Build the attack of an experiment with the checks that its run would make. Raises SettingError."""
+def _build_checked_attack(
+    attacked: Experiment, federation: Federation, stage: Stage, other_conflicts: list[str]
+) -> Attack:
+    """Build an experiment's attack with the checks of a run, except those that fail without it. Raises SettingError."""
     choice = attacked.byzantine.attack
     check_targets(attacked, federation.run_info.targets)
     check_combinations(attacked)
     supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
     attack: Attack = registry.build("attack", choice.name, choice.params, **supplied)
     built = SimpleNamespace(attack=attack, run_info=federation.run_info, dataset=federation.dataset)
-    without_attack = find_conflicts(federation.unresolved, federation, stage)
-    if conflicts := [each for each in find_conflicts(attacked, built, stage) if each not in without_attack]:
+    if conflicts := [each for each in find_conflicts(attacked, built, stage) if each not in other_conflicts]:
         raise SettingError("\n".join(conflicts))
     prepare_poisoning(SamplePoisoning(), attack, federation.dataset)  # raises if it cannot poison these samples
     return attack
