@@ -22,13 +22,15 @@ from fedgen.clients.sharded_tables import Sharded
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import Pool
+from fedgen.server.pools.pool import Pool, Result
+from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.model_file import write_model
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.tracking.record import Metrics, RoundRecord
+from fedgen.training.learner import Learner
 
 
 class Stopwatch:
@@ -139,3 +141,7 @@ class Loop(ABC):
     def current_model(self, session: Session) -> Tensor:
         """Compute `final_model` for the round that has just ended, while the workers are still available."""
         return self.final_model(session.federation, session.run_state)
+
+    def call_on_gpu(self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+        """Implement `ReportContext.on_gpu`, which is called between rounds. The workers must keep their state."""
+        return call_on_worker_gpu(session, function, tensors)

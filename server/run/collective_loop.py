@@ -1,6 +1,7 @@
 """The coordinator's loop for `runtime.transport = "collective"`, which lets the workers run each round.
 
 Between rounds, the coordinator's run state consists of remote tensors. Checkpoints and exhibits fetch what they need.
+A task of the pool would end the group, and that state with it, so all work between rounds is a command to the group.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.on_ray.ray_group import RayGroup
-from fedgen.server.pools.pool import Pool, WorkLost
+from fedgen.server.pools.pool import Pool, Result, WorkLost
 from fedgen.server.rounds.collective import rank_commands, rank_loading
 from fedgen.server.rounds.collective.rank_records import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.rounds.loop import Loop
@@ -32,7 +33,9 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.server.store.pickled_objects import dumps
 from fedgen.tracking.record import Metrics, RoundRecord
+from fedgen.training.learner import Learner
 
 
 class ResidentTensor(Remote):
@@ -92,6 +95,18 @@ class ResidentLoop(Loop):
     def current_model(self, session: Session) -> Tensor:
         model: Tensor = self._group.call(rank_commands.read_model)
         return model
+
+    def call_on_gpu(self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+        # Pickling fetches the remote tensors that the function holds, which is not possible during a command.
+        pickled_call = dumps((function, fetch_remote(tensors)))
+        try:
+            result: Result = self._group.call(rank_commands.call_on_gpu, pickled_call)
+        except WorkLost:
+            if session.run_state.is_remote:
+                raise
+            # The round is committed and will not be repeated, so a worker outside the ended group takes the call.
+            result = super().call_on_gpu(session, function, tensors)
+        return result
 
     def wrap_pool(self, pool: Pool) -> Pool:
         assert isinstance(pool, Counted)

@@ -465,7 +465,7 @@ class Runner:
     def _log_report_items(self, session: Session, record: RoundRecord) -> None:
         has_report = self.federation.experiment.tracking.report
         if record.evaluated and has_report and not self.loop.end_to_end_encrypted:
-            note_exhibits(session, record, self.observers.note)
+            note_exhibits(session, self.loop, record, self.observers.note)
 
     def _update_early_stopping(self, session: Session, record: RoundRecord) -> None:
         stopping = self.recovery.stopping.after_record(record)

@@ -1,11 +1,12 @@
 """A Ray cluster whose head, with the driver, has no GPU, and whose two other nodes have one each."""
 
+import json
 import os
 import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,6 +16,7 @@ from gpu_features import FEATURES, LARGE_MODELS, check_cpu_passes, check_gpu_mem
 from on_gpus import X, Y, completed, custom, events, needs_two_gpus, net, process_without_gpu, seeing, train
 from paths import HELPERS
 from ports import free_port
+from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
@@ -78,8 +80,7 @@ def on_head():
 COMMON = {
     "data": {"clients": 6, "partition": "iid"},
     "training": {"device": "cuda", "block": 3, "steps": 2, "batch_size": 16},
-    "federation": {"rounds": 2, "cohort": 1.0, "evaluate_every": 2},
-    "tracking": {"report": False},
+    "federation": {"rounds": 2, "cohort": 1.0, "evaluate_every": 1},
 }
 METHODS = {
     "fedsyn": {
@@ -93,34 +94,61 @@ METHODS = {
 }
 
 
-def hash_function(method, folder, **changes):
-    """Return the function from a runtime to the method's hash, in a run that had all its workers."""
-    tables = {"model": {"name": "mlp", "hidden": [8]}} | METHODS[method]
+def run_function(method, folder, has_report=False, **changes):
+    """Return the function from a runtime to the folder of a run of the method that had all its workers."""
+    tables = {"model": {"name": "mlp", "hidden": [8]}, "tracking": {"report": has_report}} | METHODS[method]
     tables = {name: COMMON.get(name, {}) | tables.get(name, {}) for name in COMMON | tables}
 
-    def hash_of(runtime):
+    def run(runtime):
         for attempt in range(3):  # on a busy machine, a run may begin before its second worker has started
             result = fedgen.run(fedgen.Experiment(**tables, runtime=runtime | changes), folder / str(attempt))
             counts = [event for event in events(result) if event["event"] == "workers" and "running" in event]
             if not counts or counts[-1]["running"] == counts[-1]["wanted"]:
-                return completed(result).sha256
+                return completed(result).folder
         raise AssertionError("not all workers have started")
 
-    return hash_of
+    return run
 
 
+def list_report_items(result):
+    file = result.folder / "exhibits.jsonl"  # which gossip and Flag do not write
+    lines = file.read_text().splitlines() if file.exists() else []
+    return [(item["round"], item["name"]) for item in map(json.loads, lines)]
+
+
+@pytest.fixture(scope="module")
+def on_one_gpu(tmp_path_factory):
+    """on_one_gpu(method) returns the result of a run in this process."""
+
+    @cache
+    def run(method):
+        run_in = run_function(method, tmp_path_factory.mktemp(method), has_report=True)
+        return fedgen.Result.open(run_in({"backend": "serial"}))
+
+    return run
+
+
+@pytest.mark.parametrize("transport", ["collective", "object_store"])
 @pytest.mark.parametrize("method", METHODS)
-def test_the_collective_transport_gives_the_hash_of_one_gpu(method, on_head, tmp_path):
-    alone = hash_function(method, tmp_path / "alone")({"backend": "serial"})
-    assert on_head(hash_function(method, tmp_path / "nodes", transport="collective")) == alone
+def test_a_method_gives_the_result_and_the_report_of_one_gpu(method, transport, on_one_gpu, on_head, tmp_path):
+    alone = on_one_gpu(method)
+    result = fedgen.Result.open(on_head(run_function(method, tmp_path, has_report=True, transport=transport)))
+
+    assert not [event for event in events(result) if event["event"] in ("retried", "exhibits_failed")]
+    assert list_report_items(result) == list_report_items(alone)
+    if transport == "collective":
+        assert result.sha256 == alone.sha256
+    else:  # the server's step runs on the head's CPU, which rounds differently
+        saved, expected = (load_file(each.folder / "model.safetensors") for each in (result, alone))
+        torch.testing.assert_close(saved, expected, rtol=1e-3, atol=1e-4)
 
 
 @pytest.mark.parametrize(
     "method", [name if name == "flag" else pytest.param(name, marks=pytest.mark.slow) for name in METHODS]
 )
 def test_the_object_store_gives_one_hash_with_one_node_and_two(method, on_head, tmp_path):
-    two, one = (on_head(hash_function(method, tmp_path / str(workers), workers=workers)) for workers in (2, 1))
-    assert one == two
+    two, one = (on_head(run_function(method, tmp_path / str(workers), workers=workers)) for workers in (2, 1))
+    assert fedgen.Result.open(one).sha256 == fedgen.Result.open(two).sha256
 
 
 def loss_on_cluster(on_head, folder, tables, transport="object_store"):

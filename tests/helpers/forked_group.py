@@ -64,7 +64,8 @@ class ForkedGroup:
         self._worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
 
     def map(self, task, items, shared, keep=0):
-        """Run tasks outside the group, as for the scoring of the saved model."""
+        """Run tasks outside the group, as for the scoring of the saved model. As on Ray, that ends the group."""
+        self.close()
         return iter([self._worker.run(task, shared, item) for item in items])
 
     def has_newcomers(self):

@@ -19,6 +19,7 @@ only one rank keeps, such as the models of gossip peers.
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import torch
@@ -41,6 +42,7 @@ from fedgen.server.rounds.collective.rank_records import (
     RoundReport,
     TensorPlaceholder,
 )
+from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import RoundRecord
 
@@ -164,6 +166,13 @@ def read_model(rank: Rank) -> Tensor:
     """Return the model [d] that the run would save now."""
     context: RankContext = rank.context
     return on_host(context.loop.current_model(context.session))
+
+
+def call_on_gpu(rank: Rank, pickled_call: bytes) -> Any:
+    """Run a pickled (function, tensors) on the GPU of one rank, and return its result on the host."""
+    context: RankContext = rank.context
+    function, tensors = pickle.loads(pickled_call)
+    return with_leaves(call_on_worker_gpu(context.session, function, tensors), Tensor, on_host)
 
 
 def read_whole_state(rank: Rank, round: int) -> Any:

@@ -16,7 +16,7 @@ from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
+from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import flatten_memories
@@ -33,7 +33,7 @@ class _Source:
     make_exhibits: Callable[[ReportContext], Sequence[ReportItem]]
 
 
-def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], None]) -> None:
+def note_exhibits(session: Session, loop: Loop, record: RoundRecord, note: Callable[[str], None]) -> None:
     """Log the exhibits of the round. A component that fails is reported, and does not end the run."""
     federation = session.federation
     run_state = session.run_state
@@ -49,7 +49,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         metrics=record.metrics,
         common=federation.common_state,
         training=federation.real_indices,
-        on_gpu=partial(call_on_worker_gpu, session) if federation.only_workers_have_gpus else None,
+        on_gpu=partial(loop.call_on_gpu, session) if federation.only_workers_have_gpus else None,
     )
 
     def report_problem(reason: str) -> None:

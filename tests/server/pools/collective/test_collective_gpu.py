@@ -1,7 +1,11 @@
 """The collective transport on the mock GPU, with ranks that are forks: its hashes, and what reaches the host."""
 
 import json
+import os
 import re
+import signal
+from dataclasses import dataclass
+from itertools import count
 
 import forked_group
 import pytest
@@ -13,11 +17,14 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from tracer import Counts, Tracer
 
 from fedgen import Observer, run
+from fedgen.exhibits import Text
+from fedgen.methods.sgd import LocalSgd
 from fedgen.server.cli import main
 from fedgen.server.doctor import collective as exchange_doctor
 from fedgen.server.doctor import gpu as gpu_doctor
 from fedgen.server.doctor import transfer as transfer_doctor
 from fedgen.server.doctor.gpu import GpuReport
+from fedgen.server.rounds.collective import rank_commands
 
 ON_GPU = {"training": {"device": "cuda"}}
 SMALL = {"model": {"name": "mlp", "hidden": [8]}, "aggregation": {"slice": 128}, "federation": {"rounds": 2}}
@@ -48,6 +55,61 @@ def test_gloo_gives_the_same_hash_without_nccl(case, groups, gpu, tmp_path, monk
     alone = run(experiment(changes, backend="serial"), tmp_path / "alone")
     spread = run(experiment(changes, transport="collective", collective_backend="gloo", workers=3), tmp_path / "spread")
     assert spread.sha256 == alone.sha256
+
+
+def report_items(result):
+    return [json.loads(line) for line in (result.folder / "exhibits.jsonl").read_text().splitlines()]
+
+
+@pytest.mark.extra
+@pytest.mark.usefixtures("brief_features")
+@pytest.mark.parametrize("case", ["fedsyn", "gossip of GANs"])
+def test_the_report_of_a_gan_leaves_the_group_intact(case, groups, gpu, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedgen.fedsyn.evaluation.samples_to_search", lambda shape: 100)
+    changes = [ON_GPU, *CASES[case], {"data": {"clients": 2}, "federation": {"rounds": 2, "evaluate_every": 1}}]
+    alone, spread = (
+        run(experiment(changes, **runtime).replace(tracking={"report": True}), tmp_path / name)
+        for name, runtime in {
+            "alone": {"backend": "serial"},
+            "spread": {"transport": "collective", "workers": 2},
+        }.items()
+    )
+    assert spread.sha256 == alone.sha256
+    assert report_items(spread) == report_items(alone)
+    assert "retried" not in (spread.folder / "events.jsonl").read_text()
+
+
+def device_of_learner(learner, tensors):
+    return f"{learner.device.type} {tensors['model'].device.type}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReportingDevice(LocalSgd):
+    def exhibits(self, state, context):
+        return [Text("device", "The device", context.on_gpu(device_of_learner, state))]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("hidden", [1, 256], ids=["state on the coordinator", "state on the ranks"])
+def test_a_rank_that_dies_during_the_report_loses_no_round(hidden, groups, gpu, tmp_path, monkeypatch):
+    call, calls = forked_group.ForkedGroup.call, count()
+
+    def call_and_kill(group, function, *arguments, **options):
+        if function is rank_commands.call_on_gpu and next(calls) == 1:
+            os.kill(group._pids[1], signal.SIGKILL)
+        return call(group, function, *arguments, **options)
+
+    monkeypatch.setattr(forked_group.ForkedGroup, "call", call_and_kill)
+    changes = {
+        "data": {"clients": 2},
+        "model": {"name": "mlp", "hidden": [hidden]},
+        "training": {"device": "cuda", "method": ReportingDevice},
+        "federation": {"rounds": 3, "evaluate_every": 1},
+    }
+    result = run(experiment([changes], transport="collective", workers=2).replace(tracking={"report": True}), tmp_path)
+    assert [record.round for record in result.records] == [0, 1, 2]
+    devices = [(item["round"], item["text"]) for item in report_items(result) if item["name"] == "device"]
+    assert devices == [(round, f"{gpu.type} {gpu.type}") for round in range(3)]
 
 
 def count_copies(rank):
