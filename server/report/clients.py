@@ -15,6 +15,7 @@ from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.formatting import clip_text, format_count, human_count, human_metric, leading_metric
 from fedgen.server.report.run_record import RunFolder, StoredPartition
 from fedgen.server.store.file_names import CLIENTS, NO_METRICS
+from fedgen.server.store.logs import each_event
 from fedgen.server.store.stored_run import Record
 
 
@@ -37,7 +38,7 @@ def client_table(run: RunFolder, most: int) -> ClientTable | None:
     metrics = [name for name in next(iter(measured.values()), {}) if name not in NO_METRICS]
     leading = leading_metric(metrics, run.leading)
     metrics.sort(key=lambda name: name != leading)
-    admitted = _times(event.get("clients") for event in run.events if event.get("event") == "admitted")
+    admitted = _times(event.get("clients") for event in each_event(run.folder, "admitted"))
     outcomes = client_refusals(run.events)
     rejected, failed = (
         _times([event["client"]] for event in outcomes if event["event"] == kind) for kind in ("rejected", "failed")

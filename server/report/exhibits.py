@@ -43,15 +43,13 @@ from fedgen.server.drawing.plot import (
 )
 from fedgen.server.formatting import finite, printable, round_name
 from fedgen.server.store.file_names import EXHIBITS
+from fedgen.server.store.report_items import spread_frames
 
 OWN_FIGURES = re.compile(
     "(metric|weights|clients)-.*|accuracy|loss|domains|clients|trust|residual|partition|network|time|traffic|staleness"
     "|honest-distance|honest-cosine"
 )
 """File names of the figures that every report may have."""
-
-MOST_FRAMES = 12
-"""Rounds of a series of images that a report shows."""
 
 
 @dataclass(frozen=True)
@@ -107,12 +105,10 @@ def _round_of(line: Mapping[str, object]) -> float:
 
 
 def _frames(newest: ReportItem, lines: Sequence[Mapping[str, object]]) -> tuple[tuple[int, Images], ...]:
-    """Pick (round, images) of at most `MOST_FRAMES` rounds of a series, including the first and the last."""
+    """Pick (round, images) of some rounds of a series, from the first to the last."""
     if not isinstance(newest, Images) or not newest.series or len(lines) < 2:
         return ()
-    last = len(lines) - 1
-    count = min(MOST_FRAMES, len(lines))
-    chosen = [_read(lines[number * last // (count - 1)]) for number in range(count)]
+    chosen = [_read(lines[position]) for position in spread_frames([*map(_round_of, lines)])]
     return tuple((round, images) for round, images in chosen if isinstance(images, Images))
 
 

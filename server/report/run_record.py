@@ -17,6 +17,7 @@ from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
 from fedgen.server.store.logs import read_events
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
+from fedgen.server.store.report_items import read_shown_items
 from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import LARGEST, Record
 from fedgen.tracking.record import RoundRecord
@@ -147,7 +148,8 @@ class RunFolder(ShownRun):
 
     @lazy_property
     def events(self) -> list[Record]:
-        return read_events(self.folder, self.notices)
+        """The events, without those that list the clients of every round and are most of a long log."""
+        return read_events(self.folder, self.notices, without=("admitted", "aggregated"))
 
     @lazy_property
     def exhibits(self) -> list[Shown]:
@@ -155,7 +157,7 @@ class RunFolder(ShownRun):
         classes = self.partition.classes if self.partition else []
         earlier = lines_of_format_0(self.contents(AUGMENTATION), classes, self.members, self.notices)
         try:
-            return read_exhibits([*earlier, *self.lines(EXHIBITS)], self.notices)
+            return read_exhibits([*earlier, *read_shown_items(self.folder / EXHIBITS, self.notices)], self.notices)
         except SettingError as error:
             self.notices.append(f"{error}.")
             return read_exhibits(earlier, self.notices)

@@ -176,7 +176,7 @@ def event_rows(run: RunFolder) -> list[tuple[str, str, str]]:
     bounds = [event for event in run.events if event.get("event") == "bound_broken"]
     for event in run.events:
         kind = event.get("event", "event")
-        if kind in ("admitted", "aggregated", "backend") or (kind in OUTCOMES and refuses_clients(event)):
+        if kind == "backend" or (kind in OUTCOMES and refuses_clients(event)):
             continue
         if "about" in event:  # the header shows it
             continue

@@ -15,7 +15,7 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.formatting import clip_text, format_count, members_of, round_name
-from fedgen.server.store.logs import read_events
+from fedgen.server.store.logs import each_event
 from fedgen.tracking.record import Event, RoundRecord
 
 
@@ -53,7 +53,7 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
 
 def _describe_first_case(federation: Federation, folder: Path, member: str) -> str:
     """Return a suffix such as " (first client 3 in round 2: <reason>)", or "" if no honest one is in the log."""
-    for event in _read_rejections(folder):
+    for event in each_event(folder, "rejected"):
         if _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
             sender = f"{member} {name}" if name.isdigit() else name
@@ -66,7 +66,7 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
     if not federation.experiment.byzantine.clients or not any(record.clients.rejected for record in records):
         return ""
     rejected_updates = set()
-    for event in _read_rejections(folder):
+    for event in each_event(folder, "rejected"):
         if "aggregation.norm_limit" in event["reason"] and not _is_honest(federation, event):
             rejected_updates.add((event["round"], event["client"]))
     if not rejected_updates:
@@ -76,10 +76,6 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
         f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the "
         "rule alone"
     )
-
-
-def _read_rejections(folder: Path) -> Iterable[Table]:
-    return (event for event in read_events(folder) if event.get("event") == "rejected")
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from time import monotonic
 
@@ -20,14 +19,15 @@ from fedgen.server.run.resuming.run_record import tries_before, write_privacy
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
-from fedgen.server.store.logs import Journal, read_events, read_rounds, truncate
+from fedgen.server.store.logs import Journal, each_event, offsets_with_ending, read_rounds, truncate
+from fedgen.tracking.record import RoundRecord
 
 
 class Recovery:
     """Saves and restores a run, and holds the state that must be rewound together with a checkpoint.
 
     `began` is a value of `monotonic()`. `failed_blocks` maps (round, block) to the reason why it failed after the
-    checkpoint, and must fail again.
+    checkpoint, and must fail again. `earlier_rounds` and `unlogged_items` are those of the checkpoint last loaded.
     """
 
     def __init__(
@@ -44,13 +44,16 @@ class Recovery:
         self.stopping = stopping_of(federation)
         self.best = BestModel(folder, federation, self.loop)
         self.failed_blocks: dict[tuple[int, int], str] = {}
-        self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
+        self.earlier_rounds: tuple[RoundRecord, ...] = ()
+        self.unlogged_items: Sequence[Mapping[str, object]] = ()
         self.usage = Usage()
         self.interrupt = interrupt
         self.is_from_checkpoint = False
         self._began = began
         self._earlier_seconds = 0.0
         self._saved: int | None = None  # the round of the last checkpoint that this process has written
+        self._retrieved: int | None = None  # the round of the last one through which the workers' state came here
+        self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every, self.seconds)
 
     @lazy_property
     def on_ray(self) -> bool:
@@ -65,28 +68,35 @@ class Recovery:
     def restore(self) -> tuple[RunState, Sequence[str]]:
         """Load the newest valid checkpoint and truncate the logs to it. Also return the problems of newer ones."""
         loaded = checkpoint.load_newest(self.folder, mapped=self.on_ray)
-        run_state = self._rewind(loaded, partial(truncate, self.folder))
+        run_state = self._rewind(loaded, self._truncate_logs)
         if loaded is None:
             return run_state, ()
         self.is_from_checkpoint = True
         self._earlier_seconds = loaded[1].seconds
+        self.schedule.restart()
         return run_state, loaded[2]
+
+    def _truncate_logs(self, offsets: dict[str, int]) -> None:
+        has_checkpoint = any(offsets.values())
+        truncate(self.folder, offsets_with_ending(self.folder, offsets) if has_checkpoint else offsets)
 
     def _rewind(self, loaded: checkpoint.Loaded | None, cut_logs: Callable[[dict[str, int]], None]) -> RunState:
         """Return a checkpoint's run state, or the initial one, and rewind logs, early stopping and the best round."""
         run_state = self.initial_state() if loaded is None else self._to_device(loaded[0])
-        recorded_rounds = {record.round for record in read_rounds(self.folder)}
-        for event in read_events(self.folder):
-            is_failure = event.get("event") == "block_failed"
-            if is_failure and event["round"] >= run_state.round and event["round"] in recorded_rounds:
+        records = read_rounds(self.folder)
+        repeated_rounds = {record.round for record in records if record.round >= run_state.round}
+        for event in each_event(self.folder, "block_failed"):
+            if event["round"] in repeated_rounds:
                 self.failed_blocks[event["round"], event["block"]] = event["reason"]
         cut_logs({file_names.METRICS: 0, file_names.EVENTS: 0} if loaded is None else loaded[1].offsets)
-        earlier = read_rounds(self.folder)
+
+        self.earlier_rounds = tuple(record for record in records if record.round < run_state.round)
+        self.unlogged_items = () if loaded is None else loaded[1].unlogged_items
         self.stopping = stopping_of(self.federation)
-        for record in earlier:
+        for record in self.earlier_rounds:
             self.stopping = self.stopping.after_record(record)
         self.best = BestModel(self.folder, self.federation, self.loop)
-        self.best.restore(run_state, earlier)
+        self.best.restore(run_state, self.earlier_rounds)
         return run_state
 
     def _to_device(self, run_state: RunState) -> RunState:
@@ -98,6 +108,7 @@ class Recovery:
     def roll_back(self, run_state: RunState, journal: Journal) -> None:
         """Return to the newest checkpoint, because part of the run state was lost with a node."""
         vars(run_state).update(vars(self._rewind(checkpoint.load_newest(self.folder, mapped=True), journal.rewind)))
+        journal.unlogged_items = list(self.unlogged_items)
 
     def retrieve(self, run_state: RunState, journal: Journal) -> None:
         """Make the run state independent of the workers through a new checkpoint, or else the newest one."""
@@ -105,9 +116,10 @@ class Recovery:
         try:
             if self._saved != run_state.round:
                 self.save(run_state, journal)
-            loaded = checkpoint.load_newest(self.folder, mapped=True)
+            loaded = checkpoint.load_newest(self.folder, mapped=True, verify=False)  # this process has written it
             assert loaded is not None
             vars(run_state).update(vars(self._to_device(loaded[0])))
+            self._retrieved = run_state.round
         except (FedgenError, OSError):
             self.roll_back(run_state, journal)
         for event in unfinished:
@@ -123,11 +135,18 @@ class Recovery:
             if self.federation.learner.device != HOST:
                 run_state.on_host = run_state.host_names()
             self.best.write(run_state, final=False)
-            facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds())
+            facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds(), journal.unlogged_items)
             checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)
         self._saved = run_state.round
         tries = tries_before(self.folder, run_state.round)  # of an exchange that this process gives up
         write_privacy(self.folder, self.federation, run_state.ledger, (run_state.round, tries) if tries else None)
+
+    def save_ending(self, run_state: RunState, journal: Journal) -> None:
+        """Save a run that has stopped or failed, unless `retrieve` has just done so."""
+        if self._retrieved == run_state.round:
+            journal.sync()
+        else:
+            self.save(run_state, journal)
 
     def seconds(self) -> float:
         """Return the wall time of the run, including that before a resume."""

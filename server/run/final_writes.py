@@ -78,6 +78,7 @@ def finish_without_gpu(
 ) -> Result:
     """Complete the folder after `finish` could not read the state from a lost GPU: without a model or a hash."""
     journal.flush()
+    journal.log_items()
     message = _with_remedy(recovery, "failed", f"{reason}; the rounds since the last checkpoint were lost with the GPU")
     readable = replace(run_state, state={}, clients=ClientStore())
     result = replace(_result(recovery, readable, "failed", message), sha256="")
@@ -154,12 +155,13 @@ def _close_logs(
         if state in ("stopped", "failed"):
             journal.event(state, reason=message)
             if room:
-                recovery.save(run_state, journal)
+                recovery.save_ending(run_state, journal)
         if state == "failed":
             # They follow the checkpoint's offset, so a resume cuts them off and re-runs the round.
             for event in dropped:
                 journal.note(event)
         journal.flush()
+        journal.log_items()  # these follow the offset too, so a resumed run logs the same items as any other
     except Unwritable:
         if state != "failed":
             raise

@@ -18,10 +18,10 @@ from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.observers import Observers
 from fedgen.server.store import file_names, run_folder
-from fedgen.server.store.logs import Journal, read_rounds
+from fedgen.server.store.logs import Journal
 from fedgen.server.store.stored_warnings import logged_warnings
 from fedgen.tracking.observer import Plan
-from fedgen.tracking.record import Event
+from fedgen.tracking.record import Event, RoundRecord
 
 MOST_COLUMNS = 24
 """The maximum number of columns that are printed before a run. The report lists all."""
@@ -70,6 +70,7 @@ class Opening:
         backend: Backend,
         first_round: int,
         rounds: int,
+        earlier: tuple[RoundRecord, ...],
         earlier_s: float,
         usage: Usage,
     ) -> None:
@@ -83,7 +84,7 @@ class Opening:
             leading=self.federation.leading_measure,
             in_per_cent=self.federation.units.in_per_cent,
             first_round=first_round,
-            earlier=tuple(read_rounds(self.folder)),
+            earlier=earlier,
             earlier_s=earlier_s,
             run_id=str(run_folder.read_object(self.folder / file_names.ENVIRONMENT).get("run_id")),
             data=() if self._is_resumed else self._overview(),

@@ -110,11 +110,11 @@ def replay(
 
 def _digest(federation: Federation, folder: Path, state: Tensors) -> str:
     """Return the hash that the run has if it ends with this state's model; in gossip, at every honest peer."""
-    loaded = checkpoint.load_newest(folder) if federation.run_info.gossip else None
-    if loaded is None:
+    last = checkpoint.load_last(folder) if federation.run_info.gossip else None
+    if last is None:
         return checkpoint.digest(state)
-    stored = loaded[0].state
-    honest = honest_participants(federation, loaded[0].round - 1)
+    stored = last.state
+    honest = honest_participants(federation, last.round - 1)
     models = stored["model"].index_copy(0, honest, state["model"].cpu().expand(len(honest), -1))
     return checkpoint.digest({**stored, "model": models})
 

@@ -50,6 +50,9 @@ DEGRADING = {
 }
 """Events that degrade a run which reached its last round, in words; `failed` is the failure of a client."""
 
+DECIDING = (*DEGRADING, "ended_early", BUDGET_SPENT, "resumed")
+"""The events that `verdict` needs."""
+
 
 class RunFailed(FedgenError):
     """A run could not continue. `result` describes it, and its folder has everything up to the failure."""

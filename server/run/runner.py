@@ -58,15 +58,16 @@ from fedgen.server.run.notes.utilisation import OBSERVED_S, ReadingNotes, transp
 from fedgen.server.run.observers import Counted, Observers
 from fedgen.server.run.opening_events import Opening
 from fedgen.server.run.pool_factory import PoolFactory
-from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
+from fedgen.server.run.result import BUDGET_SPENT, DECIDING, Result, RunFailed, RunStopped, State, verdict
 from fedgen.server.run.resuming.run_record import record_of, tries_before, write_privacy
 from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.run.trained.scoring import INITIAL_METRICS, Scorer, read_initial_metrics, score_initial_weights
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
-from fedgen.server.store.logs import Journal, read_events, read_rounds
+from fedgen.server.store.logs import Journal, each_event, read_rounds
 from fedgen.server.store.privacy_guarantee import with_epsilon
+from fedgen.server.store.report_items import logs_items
 from fedgen.tracking.record import Event, RoundRecord, final_metrics, strict
 
 MAX_ROUND_RETRIES = 5
@@ -164,7 +165,7 @@ class Runner:
         signals.begin(self.folder)
         self.startup_events.add_notes()
         backend = self._choose_backend(run_state)
-        journal = Journal(self.folder, self.observers.event, self.federation.owners)
+        journal = Journal(self.folder, self.observers.event, self.federation.owners, self.recovery.unlogged_items)
         with closing(journal), self._exit_stack:
             self._announce_start(run_state, journal, backend)
             ending = self._train_until_end(run_state, journal, backend)
@@ -178,7 +179,8 @@ class Runner:
     def conclude(self, reason: str) -> Result:
         """Mark a run whose process died as failed, at its newest checkpoint."""
         run_state = self.restore()
-        with closing(Journal(self.folder, names=self.federation.owners)) as journal:
+        journal = Journal(self.folder, names=self.federation.owners, unlogged_items=self.recovery.unlogged_items)
+        with closing(journal):
             return finish(self.recovery, run_state, journal, self.observers, "failed", reason)
 
     # The start and the end of the run.
@@ -196,6 +198,7 @@ class Runner:
             backend,
             first_round=run_state.round,
             rounds=self._count_rounds_left(run_state),
+            earlier=self.recovery.earlier_rounds,
             earlier_s=self.recovery.seconds(),
             usage=self._usage,
         )
@@ -229,7 +232,7 @@ class Runner:
     def _judge_run(self, journal: Journal) -> RunEnding:
         """Decide from the logged events whether a run without an error is completed or degraded."""
         journal.flush()
-        events = read_events(self.folder)
+        events = each_event(self.folder, *DECIDING)
         state, message = verdict(events, members_of(self.federation.experiment.federation.mode))
         return RunEnding(state, message)
 
@@ -477,12 +480,12 @@ class Runner:
         is_last = session.is_last(record)
         self._log_notes(session.journal, self._unused_settings.notes_after(record, is_last))
         self._log_notes(session.journal, self._reading_notes.after(session.reading, is_last))
-        session.journal.commit(record)
+        session.journal.commit(record, logs_items(record.round, self.federation.evaluate_every))
 
     def _save_if_due(self, session: Session, must_save: bool) -> None:
         run_state = session.run_state
         must_save = must_save or self.loop.saves_every_round(session) or not self._count_rounds_left(run_state)
-        is_due = must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes)
+        is_due = must_save or self.recovery.schedule.due(run_state.round)
         if is_due or self._last_reported_round in (None, -1):  # the first round, also after any setup exchanges
             self._pool_factory.note_lost_files()
         if is_due:

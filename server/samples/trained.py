@@ -21,7 +21,7 @@ from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import RowCondition, TableSchema, Where
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.generative.gan import is_image, range_of
 from fedgen.generative.labels import LIKE_DATA, Labels, draw_labels, resolve_labels
@@ -343,14 +343,10 @@ def _of_best_round(folder: Path, run_state: RunState) -> Tensors:
 
 
 def _newest(folder: Path) -> RunState:
-    """Load the newest checkpoint. Try twice, as a running run replaces its checkpoints."""
-    try:
-        loaded = checkpoint.load_newest(folder)
-    except FedgenError:
-        loaded = checkpoint.load_newest(folder)
-    if loaded is None:
+    run_state = checkpoint.load_last(folder)
+    if run_state is None:
         raise SettingError(
             f"{folder} has no checkpoint yet (nothing in {file_names.CHECKPOINTS}/); wait for the first one: "
-            "runtime.checkpoint_every sets after how many rounds it is written"
+            "runtime.checkpoint_every sets when one is written"
         )
-    return loaded[0]
+    return run_state

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -137,7 +138,7 @@ class RunState:
 
     @classmethod
     def restore(cls, round: int, tensors: Tensors, home: Path, mapped: bool = False) -> RunState:
-        """Rebuild a state from `tensors` and the checkpoint folder. Raises Unreadable for damaged client state."""
+        """Rebuild a state from `tensors` and the checkpoint folder, without reading the client state in files."""
         groups: dict[str, Tensors] = {group: {} for group in cls(0, {}).groups()}
         for key, tensor in tensors.items():
             group, _, name = key.partition("/")
@@ -178,11 +179,15 @@ def _unflatten(flat: Tensors) -> dict[int, Tensors]:
 
 @dataclass(frozen=True)
 class CheckpointInfo:
-    """Metadata of a checkpoint: byte offsets of the logs, identity of the experiment, wall-clock seconds so far."""
+    """Metadata of a checkpoint: byte offsets of the logs, identity of the experiment, wall-clock seconds so far.
+
+    `unlogged_items` are the report items that are newer than those in the log.
+    """
 
     offsets: dict[str, int]
     identity: str
     seconds: float
+    unlogged_items: Sequence[Mapping[str, object]] = ()
 
 
 Loaded = tuple[RunState, CheckpointInfo, list[str]]
@@ -197,7 +202,7 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
 
     def metadata(checksum: str) -> dict[str, str]:
         devices = {"on_host": run_state.on_host} if run_state.on_host else {}
-        text = json.dumps({"format": FORMAT, "round": run_state.round, "sha256": checksum, **asdict(facts), **devices})
+        text = json.dumps({"format": FORMAT, "round": run_state.round, "sha256": checksum, **vars(facts), **devices})
         return {"fedgen": text, "sha256": _sha256(text)}
 
     newest = home / f"round-{run_state.round:06d}.safetensors"
@@ -222,19 +227,21 @@ def _needed_rows(home: Path) -> dict[str, set[int]]:
     return needed
 
 
-def load_newest(folder: Path, most: int | None = None, mapped: bool = False) -> Loaded | None:
+def load_newest(folder: Path, most: int | None = None, mapped: bool = False, verify: bool = True) -> Loaded | None:
     """Load the newest valid checkpoint of at most `most` rounds; None if there is no checkpoint.
 
-    With `mapped`, tensors stay in the mapped file, and may not be aligned. Raises FedgenError if no checkpoint is
-    valid, and SettingError for one of a later format.
+    With `mapped`, tensors stay in the mapped file, and may not be aligned. Without `verify`, client state in files is
+    not read. Raises FedgenError if no checkpoint is valid, and SettingError for one of a later format.
     """
     troubles: list[str] = []
-    paths = sorted((folder / CHECKPOINTS).glob("round-*.safetensors"), reverse=True)
+    paths = _newest_first(folder / CHECKPOINTS)
     if most is not None:
         paths = [path for path in paths if int(path.stem.removeprefix("round-")) <= most]
     for path in paths:
         try:
             run_state, facts = _load(path, mapped)
+            if verify:
+                run_state.clients.verify()
             run_state.clients.keep(_needed_rows(path.parent))
             return run_state, facts, troubles
         except SettingError:
@@ -248,6 +255,32 @@ def load_newest(folder: Path, most: int | None = None, mapped: bool = False) -> 
     return None
 
 
+def load_last(folder: Path) -> RunState | None:
+    """Load the newest checkpoint for reading; None if there is none. Raises FedgenError instead of using an older one.
+
+    Client state in files is read and verified only when it is taken, which may raise Unreadable.
+    """
+    for is_last_try in (False, True):  # a running run replaces its checkpoints
+        paths = _newest_first(folder / CHECKPOINTS)
+        if not paths:
+            break
+        try:
+            return _load(paths[0], mapped=False)[0]
+        except SettingError:
+            raise
+        except (SafetensorError, OSError, ValueError, KeyError) as error:
+            if is_last_try:
+                raise FedgenError(
+                    f"{paths[0]} cannot be read ({error}); restore it from a copy, or repeat its rounds with "
+                    f"`{shlex.join(['fedgen', 'resume', str(folder)])}`"
+                ) from error
+    return None
+
+
+def _newest_first(home: Path) -> list[Path]:
+    return sorted(home.glob("round-*.safetensors"), reverse=True)
+
+
 def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
     with safe_open(path, "pt") as file:
         described = file.metadata()
@@ -257,7 +290,12 @@ def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
     written = described.get("sha256")  # earlier versions have none
     if digest(tensors) != metadata["sha256"] or written not in (None, _sha256(described["fedgen"])):
         raise ValueError("its contents do not match its checksum")
-    facts = CheckpointInfo(offsets=metadata["offsets"], identity=metadata["identity"], seconds=metadata["seconds"])
+    facts = CheckpointInfo(
+        offsets=metadata["offsets"],
+        identity=metadata["identity"],
+        seconds=metadata["seconds"],
+        unlogged_items=tuple(metadata.get("unlogged_items", ())),
+    )
     upgraded = {checkpoint_group(key): tensor for key, tensor in tensors.items()}
     run_state = RunState.restore(metadata["round"], upgraded, path.parent, mapped)
     return replace(run_state, on_host=tuple(metadata.get("on_host", ()))), facts

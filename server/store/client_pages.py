@@ -17,17 +17,22 @@ class Pages:
     """Client state in memory. Clients first committed together share a page, so a block is taken without a copy.
 
     `place` maps a client to (page, row). `lent` pages have been returned by `take`, and must not change any more.
-    `unwritten` rows are in no file.
+    `unwritten` rows are in no file. `addresses` are those of the pages.
     """
 
     pages: list[Tensor] = field(default_factory=list)
     lent: set[int] = field(default_factory=set)
     place: dict[int, tuple[int, int]] = field(default_factory=dict)
     unwritten: set[int] = field(default_factory=set)
+    addresses: set[int] = field(default_factory=set)
 
     @property
     def clients(self) -> Collection[int]:
         return self.place.keys()
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.place) * self.pages[0].shape[1:].numel() * self.pages[0].element_size() if self.pages else 0
 
     def take(self, clients: list[int]) -> Tensor:
         by_page = self._by_page(clients)
@@ -48,20 +53,26 @@ class Pages:
         for page, (positions, rows) in self._by_page(clients).items():
             part = values if len(positions) == len(clients) else values[positions]
             if self._is_page(page, rows) and (_owns_memory(part) or page in self.lent):
-                self.pages[page] = _as_page(part)
+                self._replace_page(page, _as_page(part))
             else:
                 if page in self.lent:
-                    self.pages[page] = self.pages[page].clone()
+                    self._replace_page(page, self.pages[page].clone())
                 place_rows(self.pages[page], torch.tensor(rows), part)
             self.lent.discard(page)
         new = [position for position, client in enumerate(clients) if client not in self.place]
         if new or not self.pages:
             self.place |= {clients[position]: (len(self.pages), row) for row, position in enumerate(new)}
             self.pages.append(_as_page(values) if len(new) == len(clients) else values[new])
+            self.addresses.add(self.pages[-1].data_ptr())
         self.unwritten.update(clients)
 
+    def _replace_page(self, page: int, values: Tensor) -> None:
+        self.addresses.discard(self.pages[page].data_ptr())
+        self.addresses.add(values.data_ptr())
+        self.pages[page] = values
+
     def _is_page(self, page: int, rows: list[int]) -> bool:
-        return rows == list(range(len(self.pages[page])))
+        return len(rows) == len(self.pages[page]) and rows == list(range(len(rows)))
 
     def _by_page(self, clients: list[int]) -> dict[int, tuple[list[int], list[int]]]:
         """page -> (positions in `clients`, rows of the page), of clients with state."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import weakref
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
+from io import FileIO
 from itertools import islice
 from pathlib import Path
 from urllib.parse import quote
@@ -15,7 +19,7 @@ from torch import Tensor
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
-from fedgen.files.atomic import sync, writing
+from fedgen.files.atomic import writing
 from fedgen.machine.device import on_host, place_rows
 from fedgen.parameters import Array, Tensors
 from fedgen.server.store.client_pages import GpuTable, Pages
@@ -67,7 +71,10 @@ class Unreadable(FedgenError):
 
 
 class RowFile:
-    """A file with a row per client, shaped like empty[0, ...]. Rows that a checkpoint needs are never overwritten."""
+    """A file with a row per client, shaped like empty[0, ...]. Rows that a checkpoint needs are never overwritten.
+
+    A changed file stays open until the next checkpoint, because a mounted bucket uploads all of it at every close.
+    """
 
     def __init__(self, path: Path, empty: Tensor) -> None:
         self.path = path
@@ -76,6 +83,7 @@ class RowFile:
         self._needed: Collection[int] = ()
         self._free: list[int] = []
         self._end = 0
+        self._writer: FileIO | None = None
 
     @classmethod
     def new(cls, path: Path, empty: Tensor) -> RowFile:
@@ -87,16 +95,20 @@ class RowFile:
     def clients(self) -> Collection[int]:
         return self._rows.keys()
 
+    @property
+    def size_bytes(self) -> int:
+        return len(self._rows) * _size(self.empty)
+
     def take(self, clients: Sequence[int]) -> Tensor:
         """Read [n, ...] of these clients, with zeros for those without a row. Raises Unreadable."""
         rows = self.empty.new_zeros(len(clients), *self.empty.shape[1:])
         try:
-            with self.path.open("rb") as file:
+            with nullcontext(self._writer) if self._writer else self.path.open("rb", buffering=0) as file:
                 for client, row in zip(clients, _bytes_of(rows), strict=True):
                     if client in self._rows:
                         slot, checksum = self._rows[client]
                         file.seek(slot * len(row))
-                        if file.readinto(row.data) < len(row) or zlib.crc32(row.data) != checksum:
+                        if _read_into(file, row.data) < len(row) or zlib.crc32(row.data) != checksum:
                             raise Unreadable(f"{self.path} is damaged: it does not hold what client {client} keeps")
         except OSError as error:
             raise Unreadable(f"{self.path} cannot be read: {error.strerror}") from error
@@ -107,13 +119,30 @@ class RowFile:
         dropped = [self._rows.pop(client)[0] for client in clients if client in self._rows]
         self._free += [place for place in dropped if place not in self._needed]
         written = {}
-        with writing(self.path), self.path.open("r+b") as file:
+        with writing(self.path):
+            file = self._open_writer()
             for client, row in zip(clients, _bytes_of(values), strict=True):
                 slot = self._place()
                 file.seek(slot * len(row))
-                file.write(row.data)
+                rest = row.data
+                while rest:
+                    rest = rest[file.write(rest) :]
                 written[client] = slot, zlib.crc32(row.data)
         self._rows |= written
+
+    def _open_writer(self) -> FileIO:
+        if self._writer is None:
+            self._writer = self.path.open("r+b", buffering=0)
+            self._finalizer = weakref.finalize(self, _close_unsaved, self._writer)
+        return self._writer
+
+    def _sync(self) -> None:
+        if (writer := self._writer) is not None:
+            with writing(self.path):
+                os.fsync(writer.fileno())
+                self._finalizer.detach()
+                self._writer = None
+                writer.close()
 
     def _place(self) -> int:
         if self._free:
@@ -129,22 +158,37 @@ class RowFile:
 
     def tensors(self) -> Tensors:
         """Sync the file and return its PARTS for a checkpoint, whose places must then be passed to `keep`."""
-        with writing(self.path):
-            sync(self.path)
+        self._sync()
         clients = sorted(self._rows)
         places, checksums = torch.tensor([self._rows[client] for client in clients]).reshape(-1, 2).T.contiguous()
         return dict(zip(PARTS, (self.empty, torch.tensor(clients), places, checksums), strict=True))
 
     @classmethod
     def restore(cls, path: Path, parts: Tensors) -> RowFile:
-        """Reopen a file from the result of `tensors`, and verify every row. Raises Unreadable."""
+        """Reopen a file from the result of `tensors`, without reading it."""
         empty, clients, places, checksums = (parts[part] for part in PARTS)
         file = cls(path, empty)
         rows = zip(places.tolist(), checksums.tolist(), strict=True)
         file._rows = dict(zip(clients.tolist(), rows, strict=True))
-        for piece in in_pieces(file._rows, empty):
-            file.take(piece)
         return file
+
+    def verify(self) -> None:
+        """Read every row, in the order of the file. Raises Unreadable."""
+        for piece in in_pieces(sorted(self._rows, key=self._rows.__getitem__), self.empty):
+            self.take(piece)
+
+
+def _read_into(file: FileIO, target: memoryview) -> int:
+    """Fill `target` until the file ends, and return the number of bytes. One read may return only a part."""
+    filled = 0
+    while filled < len(target) and (count := file.readinto(target[filled:])):
+        filled += count
+    return filled
+
+
+def _close_unsaved(file: FileIO) -> None:
+    with suppress(OSError):  # no checkpoint needs the rows that were written since the last one
+        file.close()
 
 
 def in_pieces(clients: Collection[int], rows: Tensor) -> Iterator[list[int]]:
@@ -164,7 +208,10 @@ def _bytes_of(rows: Tensor) -> Array:
 
 
 IN_MEMORY_BYTES = 2**28
-"""Client state up to this size stays in memory; once it is larger, checkpoints keep all of it in files."""
+"""Client state up to this size stays in memory between checkpoints, however little is free."""
+
+PACKED_BYTES = 2**22
+"""A checkpoint contains client state up to this size. Larger state is in files, which get only the changed rows."""
 
 
 class ClientStore:
@@ -235,7 +282,7 @@ class ClientStore:
 
     def commit(self, clients: Tensor, state: Tensors) -> None:
         """Set the state {name: [n, ...]} of admitted clients; the store may keep host tensors without a copy."""
-        used_memory = {page.data_ptr() for page in self._host_pages()}
+        used_memory: set[int] = set()
         for name, table in state.items():
             empty = self._empty.setdefault(name, torch.empty(0, *table.shape[1:], dtype=table.dtype))
             if isinstance(table, Sharded):
@@ -248,12 +295,13 @@ class ClientStore:
                 pages.commit(clients.tolist(), table)
                 continue
             values = on_host(table)
-            alone = values.data_ptr() not in used_memory
-            used_memory.add(values.data_ptr())
-            pages.commit(clients.tolist(), values if alone else values.clone())
+            address = values.data_ptr()
+            is_shared = address in used_memory or any(address in each.addresses for each in self._host_pages())
+            used_memory.add(address)
+            pages.commit(clients.tolist(), values.clone() if is_shared else values)
 
-    def _host_pages(self) -> list[Tensor]:
-        return [page for pages in self._pages.values() if isinstance(pages, Pages) for page in pages.pages]
+    def _host_pages(self) -> list[Pages]:
+        return [pages for pages in self._pages.values() if isinstance(pages, Pages)]
 
     @property
     def gpu_row_bytes(self) -> int:
@@ -286,19 +334,21 @@ class ClientStore:
         self._pages[name] = target
 
     def settle(self, room_bytes: int | None = None, host_room_bytes: Callable[[], int] = lambda: 0) -> None:
-        """Move state beyond IN_MEMORY_BYTES, or of a store that has files already, to files unless it has room.
+        """Move state beyond IN_MEMORY_BYTES, in memory or in the files so far, to files unless it has room.
 
         `room_bytes` is the room on the nodes (None: they are this machine), and `host_room_bytes()` that in this
         process's memory. Unwritable loses no state.
         """
-        in_memory = sum(page.nbytes for page in self._host_pages())
+        in_memory = sum(pages.size_bytes for pages in self._host_pages())
         on_nodes = sum(len(held.rows) * _size(held.empty) for held in self._held.values())
-        if not self._held and ((in_memory <= IN_MEMORY_BYTES and not self._files) or in_memory <= host_room_bytes()):
+        has_large_files = sum(file.size_bytes for file in self._files.values()) > IN_MEMORY_BYTES
+        is_large_here = in_memory > IN_MEMORY_BYTES or has_large_files
+        if not self._held and (not is_large_here or in_memory <= host_room_bytes()):
             return
         if room_bytes is not None and on_nodes <= room_bytes:
-            if in_memory > IN_MEMORY_BYTES or self._files:
+            if is_large_here:
                 self._write(from_nodes=False)
-        elif in_memory + on_nodes > IN_MEMORY_BYTES or self._files:
+        elif in_memory + on_nodes > IN_MEMORY_BYTES or has_large_files:
             self._write(from_nodes=True)
             if self._files:
                 self._held.clear()
@@ -313,7 +363,8 @@ class ClientStore:
             if name not in self._files:
                 self._files[name] = RowFile.new(self._path(name), empty)
             if (pages := self._pages.get(name)) is not None:
-                newest = pages.unwritten - self._held.get(name, StoredRows(empty)).rows.keys()
+                on_nodes = self._held.get(name, StoredRows(empty)).rows
+                newest = [client for client in pages.unwritten if client not in on_nodes]
                 for clients in in_pieces(sorted(newest), empty):
                     self._files[name].write(clients, on_host(pages.take(clients)))
                 pages.unwritten.clear()
@@ -334,7 +385,7 @@ class ClientStore:
 
     @property
     def _needs_files(self) -> bool:
-        return bool(self._files) or self.size_bytes > IN_MEMORY_BYTES
+        return bool(self._files) or self.size_bytes > min(PACKED_BYTES, IN_MEMORY_BYTES)
 
     @property
     def has_pages(self) -> bool:
@@ -349,6 +400,11 @@ class ClientStore:
         """Overwrite no row that a checkpoint needs; needed: every "<name>#places" of all checkpoints."""
         for name, file in self._files.items():
             file.keep(needed.get(f"{name}#places", ()))
+
+    def verify(self) -> None:
+        """Compare every row in the files with its checksum. Raises Unreadable."""
+        for file in self._files.values():
+            file.verify()
 
     def pieces(self) -> dict[str, Tensor | Pieces]:
         """Return "<name>" [k, ...] and sorted "<name>#clients" [k] for hashing. Reading them may raise Unreadable."""

@@ -4,38 +4,48 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from io import FileIO
 from math import inf
 from pathlib import Path
 
-from fedgen.basics.json_types import Json, Table
+from fedgen.basics.json_types import Json
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.store import old_formats
-from fedgen.server.store.file_names import EVENTS, EXHIBITS, METRICS, RESOLVED, UPDATES
+from fedgen.server.store.file_names import EVENTS, EXHIBITS, METRICS, UPDATES
+from fedgen.server.store.json_lines import Line as Line
+from fedgen.server.store.json_lines import parse_lines, whole_lines
+from fedgen.server.store.json_lines import remedy as remedy
 from fedgen.tracking.record import Event, RoundRecord, strict
-
-Line = Table
-"""A line of a log, parsed."""
 
 OPTIONAL = (EXHIBITS, UPDATES)
 """Logs whose file their first entry creates."""
 
-
 OF_LAST_ROUND = ("ended_early", "budget_spent")
 """Events without a round that a run logs again when it repeats its last one."""
 
+EVENT_KIND = re.compile(rb'\{"event": "(\w+)"')
+"""The beginning of every event."""
+
 
 class Journal:
-    """Appends to the logs. Events, exhibits and updates of a round are written with its metrics or not at all."""
+    """Appends to the logs. Events, exhibits and updates of a round are written with its metrics or not at all.
+
+    A round need not log its exhibits. The newest of each name then waits in `unlogged_items`, which checkpoints store.
+    """
 
     def __init__(
-        self, folder: Path, notify: Callable[[Event], None] = lambda event: None, names: Sequence[str] = ()
+        self,
+        folder: Path,
+        notify: Callable[[Event], None] = lambda event: None,
+        names: Sequence[str] = (),
+        unlogged_items: Sequence[Mapping[str, object]] = (),
     ) -> None:
         """Open the logs. `notify` receives every written event, and `names` are the clients' names, if any."""
+        self.unlogged_items = list(unlogged_items)
         self._folder = folder
         self._notify = notify
         self._names = names
@@ -91,16 +101,19 @@ class Journal:
         """Keep a file of the run folder that the round rewrites."""
         self._tables[name] = text
 
-    def commit(self, record: RoundRecord) -> None:
+    def commit(self, record: RoundRecord, logs_items: bool = True) -> None:
         """Write the events, exhibits, updates, tables and metrics of a finished round."""
         self.flush()
         while self._tables:
             name, text = self._tables.popitem()
             write_text(self._folder / name, text)
-        while self._exhibits:
-            if EXHIBITS not in self._files:
-                self._open(EXHIBITS)
-            self._append(EXHIBITS, self._exhibits.pop(0))
+        if self._exhibits:
+            renewed = {(item["by"], item["name"]) for item in self._exhibits}
+            older = [item for item in self.unlogged_items if (item["by"], item["name"]) not in renewed]
+            self.unlogged_items = [*older, *self._exhibits]
+            self._exhibits.clear()
+            if logs_items:
+                self.log_items()
         header, entry = self._update
         self._update = b"", b""
         if entry and UPDATES not in self._files:
@@ -111,14 +124,22 @@ class Journal:
         self._append(METRICS, record.to_json())
         self._last_round = max(self._last_round, record.round)
 
+    def log_items(self) -> None:
+        """Write the `unlogged_items`."""
+        while self.unlogged_items:
+            if EXHIBITS not in self._files:
+                self._open(EXHIBITS)
+            self._append(EXHIBITS, self.unlogged_items.pop(0))
+
     def rewind(self, offsets: dict[str, int]) -> None:
         """Cut the logs to the offsets of a checkpoint. Events about the workers stay; no event is reported twice."""
         self.drop_round()
         self.flush()
         self.close()
         self._reported_round = self._last_round
-        with writing(self._paths[EVENTS]):
-            later = self._paths[EVENTS].read_bytes()[offsets[EVENTS] :].splitlines()
+        with writing(self._paths[EVENTS]), self._paths[EVENTS].open("rb") as file:
+            file.seek(offsets[EVENTS])
+            later = file.readlines()
         truncate(self._folder, offsets)
         self._files, self._paths = {}, {}
         self._open_all()
@@ -177,52 +198,63 @@ class Journal:
 
 def read_lines(path: Path, notices: list[str] | None = None) -> list[Line]:
     """Parse a log. A last line that a crash has cut short is left out and added to `notices`."""
-    if not path.exists():
-        return []
+    return list(parse_lines(path, whole_lines(path, notices)))
+
+
+def read_events(folder: Path, notices: list[str] | None = None, without: Collection[str] = ()) -> list[Line]:
+    """Read the events of a run, with the current names of their fields. The kinds in `without` are not parsed."""
+    return list(_select_events(folder, notices, lambda kind: kind not in without))
+
+
+def each_event(folder: Path, *kinds: str) -> Iterator[Line]:
+    """Yield the events of these kinds, without parsing the others or holding all of them."""
+    return _select_events(folder, None, lambda kind: kind in kinds)
+
+
+def _select_events(folder: Path, notices: list[str] | None, is_wanted: Callable[[str], bool]) -> Iterator[Line]:
+    def needs_parsing(text: bytes) -> bool:
+        # A lost block of the file leaves zeros, or joins two lines. Such a line is parsed, which reports it.
+        beginning = EVENT_KIND.match(text)
+        is_intact = text.endswith(b"}\n") and b"\0" not in text and text.rfind(b'{"event": ') == 0
+        return not (beginning and is_intact) or is_wanted(beginning[1].decode())
+
+    path = folder / EVENTS
+    lines = ((number, text) for number, text in whole_lines(path, notices) if needs_parsing(text))
+    return (old_formats.event(event) for event in parse_lines(path, lines) if is_wanted(str(event.get("event"))))
+
+
+def offsets_with_ending(folder: Path, offsets: dict[str, int]) -> dict[str, int]:
+    """Extend a checkpoint's offsets over a stop or failure that followed it before any further round.
+
+    A run that has just saved its state does not save it again only to record how it has ended.
+    """
     try:
-        *lines, rest = path.read_bytes().split(b"\n")
-    except OSError as error:
-        raise SettingError(f"{path} cannot be read ({error.strerror}); {remedy(path.parent)}") from error
-    if rest and notices is not None:
-        notices.append(f"The last line of {path.name} is cut short and left out.")
-    with suppress(ValueError, RecursionError):  # three times as fast as line by line
-        records: list[Line] = json.loads(b"[%b]" % b",".join(filter(None, lines)))
-        if len(records) == len(lines) and all(isinstance(record, dict) for record in records):
-            return records
-    return [_record(path, number, line) for number, line in enumerate(lines, 1) if line]
-
-
-def read_events(folder: Path, notices: list[str] | None = None) -> list[Line]:
-    """Read the events of a run, with the current names of their fields."""
-    return [old_formats.event(line) for line in read_lines(folder / EVENTS, notices)]
+        if (folder / METRICS).stat().st_size != offsets[METRICS]:
+            return offsets
+        with (folder / EVENTS).open("rb") as file:
+            position = end = file.seek(offsets[EVENTS])
+            for text in file:
+                beginning = EVENT_KIND.match(text)
+                if not (beginning and text.endswith(b"}\n")) or text.startswith(b', "round"', beginning.end()):
+                    break
+                position += len(text)
+                if beginning[1] in (b"stopped", b"failed"):
+                    end = position
+    except FileNotFoundError:  # `truncate` explains it
+        return offsets
+    return {**offsets, EVENTS: end}
 
 
 def read_rounds(folder: Path, notices: list[str] | None = None) -> list[RoundRecord]:
     """Read the round records of a run. Raises SettingError for a line that is damaged or has another version."""
     path = folder / METRICS
     rounds = []
-    for number, line in enumerate(read_lines(path, notices), 1):
+    for number, line in enumerate(parse_lines(path, whole_lines(path, notices)), 1):
         try:
             rounds.append(RoundRecord.from_json(old_formats.metrics_line(line)))
         except ValueError as error:
             raise SettingError(f"{path}, line {number}, cannot be read ({error}); {remedy(folder)}") from error
     return rounds
-
-
-def _record(path: Path, number: int, line: bytes) -> Line:
-    try:
-        record = json.loads(line)
-        if not isinstance(record, dict):
-            raise ValueError("it should hold one JSON object")
-    except (ValueError, RecursionError) as error:
-        raise SettingError(f"{path}, line {number}, is damaged ({error}); {remedy(path.parent)}") from error
-    return record
-
-
-def remedy(folder: Path) -> str:
-    """Advice for a file of a run that cannot be read."""
-    again = shlex.join(["fedgen", "run", str(folder / RESOLVED)])
-    return f"restore the file from a copy, or start the run again: `{again}`"
 
 
 def truncate(folder: Path, offsets: dict[str, int]) -> None:

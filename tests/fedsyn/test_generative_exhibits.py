@@ -19,8 +19,9 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.server.formatting import human_bytes, leading_metric
 from fedgen.server.metric_directions import directions
-from fedgen.server.report.exhibits import MOST_FRAMES, read_exhibits
+from fedgen.server.report.exhibits import read_exhibits
 from fedgen.server.report.page import write_report
+from fedgen.server.store.report_items import MOST_FRAMES
 
 
 def experiment(method: str | dict[str, Any], mode: str = "star", **tables: dict[str, Any]) -> Experiment:

@@ -29,9 +29,8 @@ from fedgen.server.run.observers import Observers
 from fedgen.server.store.checkpoint import RunState, digest
 from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT, STUDY
-from fedgen.server.store.logs import Journal
+from fedgen.server.store.logs import Journal, each_event
 from fedgen.server.store.run_folder import needs_script, read_object, resume_command
-from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import Metrics, RoundRecord
 from fedgen.tracking.result import State
@@ -102,7 +101,7 @@ def closing_remarks(
 
 def broken_bound_warnings(federation: Federation, folder: Path) -> list[WarningNote]:
     """Return a warning if some rounds had more Byzantine updates than the rule is set to tolerate."""
-    events = [event for event in events_with(folder, b'"bound_broken"') if event["event"] == "bound_broken"]
+    events = list(each_event(folder, "bound_broken"))
     if not events:
         return []
     most = max(event["byzantine"] for event in events)
@@ -122,7 +121,7 @@ def absent_attackers_warnings(federation: Federation, folder: Path, rounds: int)
         return []
     rejected = set(_logged_attacks(federation, folder, "rejected"))
     if experiment.federation.mode == "star":
-        has_updates = bool(rejected or events_with(folder, b'"admitted"'))
+        has_updates = bool(rejected) or any(each_event(folder, "admitted"))
         is_absent = has_updates and not any(_logged_attacks(federation, folder, "admitted"))
     else:  # gossip logs only rejections
         peers = range(experiment.data.clients)
@@ -139,11 +138,9 @@ def absent_attackers_warnings(federation: Federation, folder: Path, rounds: int)
 
 
 def _logged_attacks(federation: Federation, folder: Path, kind: str) -> Iterator[tuple[int, int]]:
-    for event in events_with(folder, f'"{kind}"'.encode()):
-        if event["event"] == kind:
-            yield from _attacks(
-                federation, event["round"], [event["client"]] if kind == "rejected" else event["clients"]
-            )
+    for event in each_event(folder, kind):
+        clients = [event["client"]] if kind == "rejected" else event["clients"]
+        yield from _attacks(federation, event["round"], clients)
 
 
 def _attacks(federation: Federation, round: int, clients: Sequence[int]) -> list[tuple[int, int]]:

@@ -12,7 +12,7 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.formatting import join_words
-from fedgen.server.store.logs import read_events
+from fedgen.server.store.logs import each_event
 
 TOLERATED_FRACTION = 0.1
 """The fraction of its rounds in which a client may be excluded without a note."""
@@ -26,11 +26,10 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     if only_filter and "rare_inputs" not in parts:
         return ""
     rounds, excluded = Counter[str](), Counter[str]()
-    for event in read_events(folder):
-        if event.get("event") == "aggregated":
-            for name, is_excluded in _honest_senders(federation, event, only_filter):
-                rounds[name] += 1
-                excluded[name] += is_excluded
+    for event in each_event(folder, "aggregated"):
+        for name, is_excluded in _honest_senders(federation, event, only_filter):
+            rounds[name] += 1
+            excluded[name] += is_excluded
     often = [
         f"{name} in {count} of its {rounds[name]} rounds"
         for name, count in excluded.most_common()

@@ -45,7 +45,7 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.run.trained.raw_check import RawCheck, check_raw_samples, describe_mismatch
 from fedgen.server.run.trained.trained_model import read_preparation, saved_model
 from fedgen.server.store.file_names import MODEL
-from fedgen.server.store.logs import read_events
+from fedgen.server.store.logs import each_event
 from fedgen.tracking.record import Metrics, parse_metrics
 from fedgen.tracking.result import Result
 
@@ -114,8 +114,7 @@ def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -
 
 def read_initial_metrics(folder: Path) -> Metrics | None:
     """Return the logged metrics of the initial weights, if there are any."""
-    events = (event for event in read_events(folder) if event.get("event") == INITIAL_METRICS)
-    return parse_metrics(next(events, {}).get("metrics"))
+    return parse_metrics(next(each_event(folder, INITIAL_METRICS), {}).get("metrics"))
 
 
 def with_saved_metrics(result: Result, scorer: Scorer, replaces_metrics: bool) -> tuple[Result, str]:

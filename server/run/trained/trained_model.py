@@ -74,21 +74,19 @@ class StoredModels:
         """Load the newest checkpoint. Raises SettingError if there is none."""
         partition = read_object(folder / file_names.PARTITION)
         counts = torch.tensor(partition.get("samples") or [sum(each) for each in partition["counts"]])
-        loaded = checkpoint.load_newest(folder)
-        if loaded is None:
-            raise SettingError(
-                f"{folder} has no checkpoint yet; runtime.checkpoint_every sets after how many rounds it is written"
-            )
+        run_state = checkpoint.load_last(folder)
+        if run_state is None:
+            raise SettingError(f"{folder} has no checkpoint yet; runtime.checkpoint_every sets when one is written")
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
         needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
         probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
         if probe is not None and (experiment.training.compute_loss or experiment.model.local_tensors):
-            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, loaded[0]))
+            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, run_state))
         with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
             components = Components(
                 with_values(experiment, training={"device": "cpu"}), example_data, counts, None, probe
             )
-        return cls(folder, partition, counts, example_data, components, loaded[0])
+        return cls(folder, partition, counts, example_data, components, run_state)
 
     def row(self, client: str | int | None = None, best: bool = False) -> Tensor:
         """Return row[d] of the global model, of a client's own one, or of the best round."""
@@ -358,7 +356,7 @@ def _packed_model(
     path = folder / (file_names.BEST if best else file_names.MODEL)
     if client is None and experiment.model.save_trained_only and path.exists():
         row = model.layout.flatten(_read_weights(path, experiment.cross_silo))
-    elif experiment.aggregation.unlearning_samples or checkpoint.load_newest(folder) is None:
+    elif experiment.aggregation.unlearning_samples or checkpoint.load_last(folder) is None:
         return None
     else:
         row = StoredModels.of(folder, experiment, preparation.example_data).row(client, best)

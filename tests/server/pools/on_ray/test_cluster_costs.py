@@ -20,7 +20,6 @@ from fedgen.server.pools.local import process_pool
 from fedgen.server.pools.on_ray.ray_pool import RayPool
 from fedgen.server.pools.pool import Interrupt, Node, Usage
 from fedgen.server.rounds.loop import Loop
-from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
 from fedgen.server.run.collective_loop import ResidentLoop
 from fedgen.server.run.loop_choice import loop_of
 
@@ -95,28 +94,6 @@ def test_a_plan_that_exceeds_memory_is_refused_and_spilling_gets_a_note():
     assert "--object-store-memory" in check_needs(*plan_inputs("gossip", store_bytes=10 * MODEL))
     with pytest.raises(FedgenError, match=r"node 10\.0\.0\.0.* 6\.\d+ MB.* 5\.4 MB"):
         check_needs(*plan_inputs("gossip", 10 * MODEL, 10 * MODEL))
-
-
-@pytest.mark.parametrize(("round_s", "checkpoint_s"), [(0.01, 0.02), (1, 5), (30, 1), (2, 0.5)])
-def test_automatic_checkpoints_take_under_a_tenth_of_the_time(round_s, checkpoint_s):
-    now = [0.0]
-    schedule = CheckpointSchedule("auto", lambda: now[0])
-    saved = []
-    for round in range(1, 1001):
-        now[0] += round_s
-        if schedule.due(round, lambda: int(checkpoint_s * 100e6)):
-            with schedule.writing():
-                now[0] += checkpoint_s
-            saved.append(round)
-            assert len(saved) * checkpoint_s < now[0] / 10
-    assert np.diff(saved).max() * round_s <= max(13 * checkpoint_s, 1.3) + round_s
-
-
-def test_a_run_with_automatic_checkpoints_ends_with_one(tiny, run_in):
-    result = run_in(tiny(runtime={"checkpoint_every": "auto"}), "auto")
-    newest = max(path.name for path in (result.folder / "checkpoints").iterdir())
-    assert newest == f"round-{result.rounds:06d}.safetensors"
-    assert result.sha256 == run_in(tiny(), "numbered").sha256
 
 
 def test_the_time_of_workers_is_split(monkeypatch):
