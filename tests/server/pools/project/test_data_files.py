@@ -3,11 +3,13 @@
 import os
 import pickle
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 from isolated_cluster import write_files
+from paths import ROOT
 
 from fedgen import Experiment
 from fedgen.clients.project import snapshot as installation
@@ -53,6 +55,7 @@ def start_on_node(experiment, project):
     """Return the setup of a worker, and its failure, or "" if it has the coordinator's data and preprocessing."""
     federation = Federation(experiment)
     setup = setup_of(federation.experiment, (), local=False, probe=federation.probe)
+    assert ROOT / "setup.py" not in setup.project.files, "the repository has become the project"
     os.chdir(project.parents[1] / "node")
     shutil.rmtree(project.parent)
     worker = Worker()
@@ -87,10 +90,20 @@ def test_small_named_files_travel_without_custom_code(train, project):
     assert sent <= {project / name for name in FILES}
 
 
-def test_a_large_data_folder_that_travels_is_not_reported_as_left_out(project, monkeypatch):
+@pytest.fixture
+def own_rule(project, monkeypatch):
+    """A rule in the project. One that this file defines would make the repository the project, with all its files."""
+    write_files(project, {"first_update.py": "def rule(updates):\n    return updates[0]\n"})
+    monkeypatch.syspath_prepend(project)
+    yield "first_update:rule"
+    sys.modules.pop("first_update", None)
+
+
+def test_a_large_data_folder_that_travels_is_not_reported_as_left_out(project, own_rule, monkeypatch):
     monkeypatch.setattr("fedgen.server.pools.project.files.SMALL_BYTES", len(FILES["data/south.csv"]))
-    snapshot, failure = start_on_node(experiment_with("data").replace(aggregation={"rule": lambda x: x[0]}), project)
+    snapshot, failure = start_on_node(experiment_with("data").replace(aggregation={"rule": own_rule}), project)
     assert not failure
+    assert project / "first_update.py" in snapshot.files
     assert str(project / "data") not in [*snapshot.left_out, *snapshot.missed]
     assert len([*sending_notes(snapshot)]) == 1
 
