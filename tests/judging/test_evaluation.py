@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from math import isnan, nan
 
@@ -37,6 +38,7 @@ from fedgen.judging.distances import (
     within,
 )
 from fedgen.judging.judge import CLASSIFIERS, RealReference, SampleEvaluator, subsample
+from fedgen.machine.cores import cores_used_by
 
 SHORT = NetworkClassifier(steps=20, hidden=8)
 QUICK_LEARNER = NetworkClassifier(steps=60, batch_size=32, hidden=32, lr=0.01)
@@ -474,3 +476,22 @@ def test_arrays_are_evaluated_by_one_call() -> None:
 def test_samples_that_do_not_fit_are_refused(change: Callable[..., tuple[Tensor, Tensor]], words: str) -> None:
     with pytest.raises(SettingError, match=words):
         fedgen.evaluate_samples(change(*clusters(3, 12)), clusters(1, 12), clusters(2, 12))
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_only_large_sets_are_worth_further_processes(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    x = torch.rand(60, 5, generator=torch.Generator().manual_seed(int(is_large)))
+    y = torch.arange(60) % 2
+    monkeypatch.setattr(sys.modules[SampleEvaluator.__module__], "MANY_VALUES", 100 if is_large else 1000)
+    evaluator = SampleEvaluator(classifiers=("knn",), network=NetworkClassifier(steps=1))
+    long_calls = []
+
+    def spread(work, items, long):
+        if long and len(items) > 1:
+            long_calls.append(len(items))
+        return map(work, items)
+
+    with cores_used_by(spread):
+        evaluator.judge(x[:40], y[:40], x[40:], y[40:], x[:40] + 0.1, y[:40], classes=2)
+        evaluator.baselines(x[:40], y[:40], x[40:], y[40:], classes=2)
+    assert long_calls == ([2, 2] if is_large else [])  # the classifiers beside the distances, and the two baselines
