@@ -28,6 +28,7 @@ from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.logs import OF_LAST_ROUND
+from fedgen.server.store.moved_data import find_moves, with_paths
 from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
@@ -139,8 +140,10 @@ def _read(folder: Path, study: Index | None) -> Run:
     config = stored.config
     if dataset := get(config, "data.dataset"):
         config = put(config, "data.dataset", dataset_as_begun(stored, dataset))
-    if study is not None:  # the study may have relabelled the run since it began
-        config = put(config, LABEL, label_in_study(study, folder.resolve().name, get(config, LABEL)))
+    if study is not None:  # the study may have relabelled the run since it began, or have read its data elsewhere
+        name = folder.resolve().name
+        config = put(config, LABEL, label_in_study(study, name, get(config, LABEL)))
+        config = with_paths(config, find_moves(config, study.settings_of(name)))
     metrics = {name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}
     means_over_rounds = {name: fmean(value for _, value in points) for name, points in stored.to_honest.items()}
     return Run(

@@ -46,7 +46,7 @@ from fedgen.server.run.resuming.allowed_changes import (
     describe_adjustment,
     with_settings_of,
 )
-from fedgen.server.run.resuming.code_changes import CurrentCode, compare_samples
+from fedgen.server.run.resuming.code_changes import CurrentCode, CustomCode, compare_samples
 from fedgen.server.run.resuming.current_inputs import UsedFiles
 from fedgen.server.run.resuming.given_objects import (
     changes_in,
@@ -54,6 +54,7 @@ from fedgen.server.run.resuming.given_objects import (
     substitutes_for,
     with_accepted_objects,
 )
+from fedgen.server.run.resuming.model_changes import check_shapes, hashing_model
 from fedgen.server.run.resuming.opened_files import OpenedFiles
 from fedgen.server.run.resuming.run_record import (
     Recorded,
@@ -192,8 +193,9 @@ def _run_in_new_folder(
     all_observers = build_observers(given_experiment, observers)
     # This call caches the hashes of the custom code's variables, before trial calls of that code can change them.
     current_code = CurrentCode()
-    opened = OpenedFiles.among(current_code.identity(given_experiment, folder).found_files)
-    with show_progress(observers), opened.watching():
+    code = current_code.identity(given_experiment, folder)
+    opened = OpenedFiles.among(code.found_files)
+    with show_progress(observers), opened.watching(), hashing_model(given_experiment, code) as model_hashes:
         deployment = deployment_of(given_experiment, begins=True)
         # Only a cross-silo run calls `check` here: it validates the experiment before it contacts the sites.
         experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
@@ -202,6 +204,7 @@ def _run_in_new_folder(
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, all_observers.interrupted):
         run_folder.choose(folder, experiment.experiment.name)  # another job may have used it while this one was loading
         code = current_code.with_input_files(current_code.identity(experiment, folder), experiment)
+        code = replace(code, model_tensors=next(iter(model_hashes), None))
         environment = describe_environment(folder, federation, search_path, code.record())
         environment[PACKAGES] = {**get(environment, PACKAGES), **code.packages}
         if auto_rule := describe_auto(given_experiment, federation.experiment):  # resolved.toml has only its result
@@ -247,7 +250,8 @@ def resume(
             initial values of a module's trained weights.
         rounds: A new, larger number of rounds.
         overrides: New values for dotted keys of [runtime] and [tracking]. The device and the settings that save
-            memory may also change, and the hash with them. Other changes that affect the result are refused.
+            memory may also change, and the hash with them. Unchanged data may have another absolute path. Other
+            changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
         accept_code: Resume although the user's code, or variables that it reads, have changed. The run records which.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
@@ -314,6 +318,8 @@ def _continue_run(
         # 2. The federation, the checkpoint, and notes on what has changed.
         with show_progress(observers):
             runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
+        if accept_code and CustomCode.of(resumed_experiment).components:
+            check_shapes(runner.federation, folder, recorded.environment)
         has_other_module = accept_code and initial_weights.has_other_module(resumed_experiment, recorded.environment)
         if has_other_weights or has_other_module:
             initial_weights.check_frozen(runner.federation, folder, recorded.environment)

@@ -124,6 +124,8 @@ class CodeIdentity:
         inputs: The files and environment variables that the code names; None in the records of versions up to 0.6.
         object_values: {reference of a Python object: {name of a text or number in it: its hash}}, when the run began.
             None in the records of versions up to 0.7.
+        model_tensors: The hash of the tensors that the model's function returns, if the code names any files.
+            None in the records of versions up to 0.8.
         packages: The versions of the installed packages that the code uses. A run stores them with the others.
         arguments: The command line without the program, which a run stores as its command.
 
@@ -147,6 +149,7 @@ class CodeIdentity:
     imports_late: bool = False
     inputs: NamedInputs | None = None
     object_values: Mapping[str, Mapping[str, str]] | None = None
+    model_tensors: str | None = None
     packages: Mapping[str, str | None] = field(default_factory=dict)
     arguments: tuple[str, ...] = ()
     began: float = 0
@@ -330,6 +333,7 @@ _USED_CODE_FIELDS = (
     "data_variables",
     "imports_late",
     "object_values",
+    "model_tensors",
 )
 
 
@@ -354,8 +358,10 @@ def _arguments_in(command: list[str]) -> tuple[str, ...]:
 
 def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:
     """Return whether a study has accepted the current code for the run with this environment.json."""
-    accepted = environment.get(ACCEPTED)
-    return accepted is not None and not CodeIdentity.read(accepted, folder).changes_to(current).changed
+    if ACCEPTED not in environment:
+        return False
+    accepted = CodeIdentity.read(environment[ACCEPTED], folder)
+    return current.model_tensors in (None, accepted.model_tensors) and not accepted.changes_to(current).changed
 
 
 def without_accepted_guesses(

@@ -315,6 +315,10 @@ class Index:
     def folders(self) -> list[Path]:
         return [self.folder / RUNS / name for name in self.runs]
 
+    def settings_of(self, name: str) -> Table:
+        """Return {dotted key: value} of all settings of a run."""
+        return {**self.base, **self.unlike.get(name, {})}
+
     @classmethod
     def read(cls, folder: Path) -> Index:
         contents = old_formats.study(read_object(folder / STUDY))

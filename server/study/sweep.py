@@ -229,4 +229,5 @@ def _decide_on_changes(plan: CommandPlan, comparison: RunComparison, options: St
     if options.rerun_changed:
         return comparison.reasons | plan.other_settings
     comparison.check_unchanged(options.accept_code)
+    comparison.check_acceptable([*plan.runs, *plan.final_runs.values()])
     return {}

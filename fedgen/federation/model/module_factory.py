@@ -7,7 +7,9 @@ called through `make_anywhere`, so that code that names a GPU also works in a pr
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
@@ -41,21 +43,32 @@ from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 from fedgen.streams import Streams
 
+ON_BUILT: ContextVar[Callable[[nn.Module], None] | None] = ContextVar("on_built", default=None)
+"""Receives the module that `build_with_seed` has returned for a factory, before anything changes it."""
+
+
+def build_with_seed(experiment: Experiment, **injected: object) -> tuple[Any, torch.Tensor, torch.Tensor]:
+    """Call `model.name` with the run's seed. Also return the states of torch's generator before and after that."""
+    section = experiment.model
+    with isolated_rng():
+        seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
+        rng_before = torch.get_rng_state()
+        built = make_anywhere(partial(registry.build, "model", section.name, section.params, **injected))
+        return built, rng_before, torch.get_rng_state()
+
 
 def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
     """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
     section = experiment.model
     build = partial(registry.build, "model", section.name, section.params)
     # Only building it shows whether the name stands for a module or for a `Network`.
-    with isolated_rng():
-        seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
-        rng_before = torch.get_rng_state()
-        built = make_anywhere(partial(build, targets=dataset.targets))
-        rng_after = torch.get_rng_state()
+    built, rng_before, rng_after = build_with_seed(experiment, targets=dataset.targets)
     if not isinstance(built, nn.Module):
         make = partial(make_for_device, _network_factory(section, built, dataset, mapped), experiment.training.device)
         return partial(_with_ordered_head, make, dataset.classes) if experiment.training.compute_loss else make
     check_supported(built)
+    if (notify := ON_BUILT.get()) is not None:
+        notify(built)
     if not contains_hugging_face(built):
         return partial(make_anywhere, build)
     # Such a model is slow to load. The first call that starts from the same random state gets the one built here.

@@ -19,6 +19,7 @@ from fedgen.server.run.resuming.object_values import find_changed_objects
 from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
+from fedgen.server.store.moved_data import as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, parse_experiment
@@ -84,8 +85,11 @@ def changes_in(
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
     changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values or {}))
     now = objects.rename_references(now, {each.current: each.stored for each in changed_objects})
+    moves = {} if stored.cross_silo else find_moves(resolved, now)
     changes = {
-        key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
+        key: now.get(key)
+        for key in now | begun
+        if key not in moves and not any(_is_same(key, now, other) for other in (begun, resolved))
     }
     if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
         del changes[READING]
@@ -96,7 +100,7 @@ def changes_in(
             if not accept_code and each.current not in recorded.environment.get(ACCEPTED_OBJECTS, ()):
                 raise recorded.changed_code_error(each.describe("this run began"))
             each.accept()
-        return changes
+        return changes | as_overrides(stored.model_dump(mode="json"), moves)
     key, why = refused[0], ""
     if key == "data.partition.lists" and stored.data.legacy_order:
         why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"

@@ -8,10 +8,12 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
+from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.server.experiment_file import read_text
 from fedgen.server.formatting import join_words
 from fedgen.server.store.file_names import ENVIRONMENT, EXPERIMENT, RESOLVED
+from fedgen.server.store.moved_data import as_overrides, find_moves, may_name_data, with_paths
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.experiment import parse_override, tables_of
 
@@ -36,15 +38,23 @@ def new_overrides(folder: Path, overrides: Mapping[str, object]) -> dict[str, ob
     return {
         key: value
         for key, value in overrides.items()
-        if key.startswith(CHANGEABLE) or (key, value) not in first.items()
+        if key.startswith(CHANGEABLE) or (may_name_data(key) and "/" in str(value)) or (key, value) not in first.items()
     }
+
+
+def moved_in_file(folder: Path, path: Path) -> Table:
+    """Return the overrides for the data to which an experiment file gives other paths than the run's first file did."""
+    if not (folder / EXPERIMENT).is_file():
+        return {}
+    first, given = (tables_of(read_text(each), str(each)) for each in (folder / EXPERIMENT, path))
+    return as_overrides(given, find_moves(first, given))
 
 
 def check_same_file(folder: Path, path: Path, overrides: Mapping[str, object]) -> list[str]:
     """Raise SettingError unless the run began with this experiment file. Return notes on overrides that are missing."""
     stored = [folder / name for name in (EXPERIMENT, RESOLVED) if (folder / name).is_file()]
     given, *known = (tables_of(read_text(each), str(each)) for each in (path, *stored))
-    if known and given not in known:
+    if known and not any(with_paths(given, find_moves(given, tables)) == tables for tables in known):
         tables = [f"[{name}]" for name in given | known[0] if given.get(name) != known[0].get(name)]
         raise SettingError(
             f"{path} differs in {join_words(tables)} from the file with which {folder} began; name a new folder, or "

@@ -60,6 +60,8 @@ from fedgen.server.run.resuming.code_changes import (
 )
 from fedgen.server.run.resuming.embedded_samples import EMBEDDED, embedding_record, embeds_same_samples
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
+from fedgen.server.run.resuming.model_changes import TRAINED_SHAPES, LoadedWeights, hash_shapes
+from fedgen.server.run.resuming.moved_experiment import at_paths, at_paths_of
 from fedgen.server.run.resuming.stored_head import with_head_as_begun
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.code_identity import (
@@ -74,7 +76,8 @@ from fedgen.server.store.code_identity import (
 from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.logs import remedy
-from fedgen.server.store.moved_project import FOLDER, search_path_of
+from fedgen.server.store.moved_data import as_overrides, find_moves, moved_with_project
+from fedgen.server.store.moved_project import FOLDER, move_of, search_path_of
 from fedgen.server.store.privacy_guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.run_folder import needs_script, read_object
 from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS, StoredRun
@@ -103,6 +106,9 @@ TEST_OF_CLIENTS = "test_of_clients"
 
 ADJUSTMENTS = "adjustments"
 """In environment.json: for each resume that changed settings, its round, their values and the identity before it."""
+
+BEFORE_MOVE = "identity_before_move"
+"""In environment.json: the identity of resolved.toml before a resume last gave it other paths of the data."""
 
 
 @dataclass(frozen=True)
@@ -164,6 +170,7 @@ class Recorded:
             raise SettingError(f"{self.folder} has simulated clients; leave --sites out")
         if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not data_folder(planned.runtime.data_dir).exists():
             changes = {"runtime.data_dir": moved, **changes}
+        changes = {**self._paths_in_moved_project(planned, changes), **changes}
         experiment = self._load_resolved(with_fitting_engine(planned, changes))
         self._check_changes(planned, experiment, changes)
         if experiment.federation.rounds < planned.federation.rounds:
@@ -175,8 +182,23 @@ class Recorded:
         experiment = with_head_as_begun(StoredRun(self.folder), self._as_begun(experiment))
         return with_reading_day(experiment, old_formats.reading_day_of(self.environment))
 
+    def _paths_in_moved_project(self, planned: Experiment, changes: Mapping[str, object]) -> Table:
+        """Return the overrides for the data that have moved with the run's folder, unless `changes` name others."""
+        move = None if planned.cross_silo else move_of(self.environment.get(FOLDER), self.folder)
+        tables = planned.model_dump(mode="json")
+        overrides = as_overrides(tables, moved_with_project(tables, move))
+        return {key: value for key, value in overrides.items() if key.rpartition(".")[0] not in changes}
+
     def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
-        """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
+        """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted.
+
+        The data may have other paths, as `check` and `compare_code` compare their contents.
+        """
+
+        def at_planned_paths(changed: Experiment) -> Experiment:
+            return changed if planned.cross_silo else at_paths_of(changed, planned)  # sites have accepted the first
+
+        experiment = at_planned_paths(experiment)
         if experiment.federation.earlier_rounds != planned.federation.earlier_rounds:  # it is no part of the identity
             raise SettingError(
                 f"{self.folder} cannot continue with other federation.earlier_rounds, as its log would no longer "
@@ -192,12 +214,13 @@ class Recorded:
         others = {key: value for key, value in changes.items() if key not in ADJUSTABLE}
         if "aggregation.f" in differing and "federation.cohort" not in differing:  # it may only follow the cohort
             others["aggregation.f"] = changes["aggregation.f"]
-        if self._load_resolved(others).identity != planned.identity:
+        if at_planned_paths(self._load_resolved(others)).identity != planned.identity:
             which = "".join(f"{key} = {changes[key]} differs; " for key in differing if key in others)
             raise SettingError(
                 f"{self.folder / file_names.RESOLVED} and --set no longer describe the experiment this run began with; "
                 f"{which}only [runtime], [tracking], the name, privacy.epsilon_budget, a larger --rounds, "
-                "training.device and the settings that save memory may change: start a new run for anything else"
+                "training.device, absolute paths of data and the settings that save memory may change: start a new "
+                "run for anything else"
             )
 
     def _as_begun(self, experiment: Experiment) -> Experiment:
@@ -232,8 +255,9 @@ class Recorded:
         identities.update(stored_identities(experiment.model_dump(), absent_settings(old_formats.tables(tables))))
         if old_formats.format_of(self.environment) == 0:
             identities.add(old_formats.identity_0(tables))
-        # A process may have died between writing the two files of an adjustment.
+        # A process may have died between writing the two files of an adjustment or of a move.
         earlier = [each["identity"] for each in self.environment.get(ADJUSTMENTS, [])[-1:]]
+        earlier.append(self.environment.get(BEFORE_MOVE))
         return not identities.isdisjoint([self.environment["identity"], *earlier])
 
     def _load_planned(self, path: Path, tracking: Mapping[str, object]) -> Experiment:
@@ -289,6 +313,8 @@ class Recorded:
         """environment.json of the present format, for a run that continues with this experiment and code."""
         now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, **code.record()}
         now |= {FOLDER: str(self.folder.resolve()), "search_path": [*self.search_path]}
+        if stored_paths := find_moves(experiment.model_dump(), self._tables()):
+            now[BEFORE_MOVE] = at_paths(experiment, stored_paths).identity
         if code_changes.changed:
             now[CHANGED] = sorted({*self.environment.get(CHANGED, ()), *code_changes.changed})
         if adjustment:
@@ -310,6 +336,7 @@ class Recorded:
         """Return the identity of the current code, and its changes, which are an error unless they are accepted."""
         now = self._current_code(experiment)
         changes = without_accepted_guesses(self.code.changes_to(now), now, self.environment, self.folder)
+        now, changes = LoadedWeights().compare(experiment, self.folder, self.environment, now, changes)
         if OTHER_WEIGHTS in self.environment:  # their structures have been compared instead
             modules = {held.reference.replace(":", ".") for held in given_modules(experiment).values()}
             changes = replace(changes, changed=changes.changed - modules)
@@ -494,6 +521,7 @@ def describe_environment(
         **({LOCAL_TENSORS: [*local]} if (local := federation.probe.local_tensors) else {}),
         **({IN_PER_CENT: [*sorted(names)]} if (names := federation.units.in_per_cent) else {}),
         "identity": federation.experiment.identity,
+        **({TRAINED_SHAPES: hash_shapes(federation)} if CustomCode.of(federation.experiment).components else {}),
         **_initial_weights(federation),
         **modules_record(federation),
         **pretrained_record(federation.experiment),

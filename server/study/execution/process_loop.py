@@ -33,6 +33,8 @@ from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.file_names import RESOLVED
+from fedgen.server.store.moved_data import as_overrides, find_moves
+from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.execution.messages import Ended, MessageSender, format_leading_metric
 
 if TYPE_CHECKING:
@@ -142,7 +144,7 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
         return resume(
             job.folder,
             rounds=job.experiment.federation.rounds,
-            overrides=_resume_overrides(job.experiment),
+            overrides=settings_for_resume(job.experiment, job.folder),
             observers=[sender],
             accept_code=True,  # the study has compared it
             progress=False,
@@ -151,12 +153,13 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
     return run(job.experiment, job.folder, observers=[sender], search_path=job.search_path, progress=False)
 
 
-def _resume_overrides(experiment: Experiment) -> dict[str, object]:
-    """Return the settings that a resumed run takes from this command: where it runs, and what it logs."""
+def settings_for_resume(experiment: Experiment, folder: Path) -> dict[str, object]:
+    """Return what the run in a folder takes from this command: where it runs, where its data are, and what it logs."""
     overrides: dict[str, object] = {f"runtime.{key}": value for key, value in experiment.runtime}
     overrides |= {f"tracking.{key}": value for key, value in experiment.tracking}
     overrides["training.device"] = experiment.training.device
-    return overrides
+    stored = StoredRun(folder).config
+    return overrides | as_overrides(stored, find_moves(stored, experiment.model_dump()))
 
 
 def main(descriptor: int) -> None:

@@ -11,12 +11,13 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
+from fedgen.server.store.moved_data import Paths
 from fedgen.server.study.planning.conditions import Point, Tables, check_conditions, check_labels
 from fedgen.server.study.planning.points import enumerate_points
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
@@ -31,7 +32,8 @@ class PlannedRun:
     """One run of a study. Its `id` is the hash of all settings that decide its result.
 
     Its folder's `name` ends in `id`, unless it continues an earlier run, whose name it then keeps.
-    `other_labels` are the labels of the identical runs that were merged into it.
+    `other_labels` are the labels of the identical runs that were merged into it. `present_paths` has, by dotted key,
+    the paths of the data that have moved since the study began (`reuse/moved_runs.py`).
     """
 
     id: str
@@ -39,6 +41,7 @@ class PlannedRun:
     point: Point
     experiment: Experiment
     other_labels: tuple[str, ...] = ()
+    present_paths: Mapping[str, Paths] = field(default_factory=dict)
 
     def named_by_label(self) -> PlannedRun:
         """Return the same run with a short name of its label and seed."""

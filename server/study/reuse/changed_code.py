@@ -1,8 +1,8 @@
 """Compares the stored runs of a study with the current code and data, and decides what happens to those that differ.
 
 A changed run is refused, unless `rerun_changed` repeats it or `accept_code` keeps it. What is *unknown*, because it
-cannot be hashed, only gets a note, as does a changed file that the run was not seen to read.
-Only the runs that the command plans are compared.
+cannot be hashed, only gets a note. So does a changed file that the run was not seen to read, unless it gives the model
+other weights. Only the runs that the command plans are compared.
 """
 
 from __future__ import annotations
@@ -12,12 +12,20 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from fedgen import registry
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.origin import names_custom_code
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.federation.samples import reusing_data
+from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.files.atomic import write_json
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.formatting import format_count, join_words
+from fedgen.server.run.coordinator import preparing_on_worker
+from fedgen.server.run.loop_choice import deployment_of
 from fedgen.server.run.resuming.code_changes import CurrentCode
+from fedgen.server.run.resuming.model_changes import LoadedWeights, check_shapes
+from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.code_identity import (
     ACCEPTED,
@@ -30,9 +38,11 @@ from fedgen.server.store.code_identity import (
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.superseded import next_destination
+from fedgen.server.study.execution.process_loop import settings_for_resume
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.changed_data import DataCheck
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, begun_folders
+from fedgen.settings.experiment import Experiment
 
 
 @dataclass
@@ -67,14 +77,19 @@ class RunComparison:
         current = CurrentCode()
         written = _files_written_by_runs(index)
         stored_runs = []
+        found_changes = {}
         for run in runs:
             folder = index.folder / file_names.RUNS / run.name
             comparison.for_new_run[run.name] = current.identity(run.experiment, folder)
             if (folder / file_names.RESOLVED).is_file():
                 stored = StoredRun(folder, strict=True)
-                comparison._compare_code(run, stored, current, index.variables.get(run.name, {}), written)
+                variables = index.variables.get(run.name, {})
+                found_changes[run.name] = comparison._compare_code(run, stored, current, variables, written)
                 stored_runs.append((run, stored))
-        # The data come last, as loading them may change variables of the user's.
+        # The models and the data come last, as loading them may change variables of the user's.
+        loaded_weights = LoadedWeights()
+        for run, stored in stored_runs:
+            comparison._note_changes(run, stored, found_changes[run.name], loaded_weights)
         data_check = DataCheck(since=comparison._since)
         with reusing_data():
             changes = {run.name: data_check.describe_change(run, stored) for run, stored in stored_runs}
@@ -90,20 +105,25 @@ class RunComparison:
         current: CurrentCode,
         variables_in_index: Mapping[str, str],
         written: Mapping[str, str],
-    ) -> None:
+    ) -> CodeChanges:
         before = replace(stored.code, variables=stored.code.variables or variables_in_index)
         if before.inputs is not None:
             before = replace(before, inputs=replace(before.inputs, written=written))
         now = current.with_input_files(current.identity(run.experiment, stored.folder, like=before), run.experiment)
         self.for_stored_run[run.name] = now
-        changes = without_accepted_guesses(before.changes_to(now), now, stored.environment, stored.folder)
+        if versions := before.other_versions(now):
+            self.other_versions[run.name] = versions
+        return without_accepted_guesses(before.changes_to(now), now, stored.environment, stored.folder)
+
+    def _note_changes(self, run: PlannedRun, stored: StoredRun, changes: CodeChanges, weights: LoadedWeights) -> None:
+        now = self.for_stored_run[run.name]
+        now, changes = weights.compare(run.experiment, stored.folder, stored.environment, now, changes)
+        self.for_stored_run[run.name] = now
         self.unknown |= changes.unknown - {OTHER_COMMAND_LINE}
         if changes.changed and not is_accepted(now, stored.environment, stored.folder):
             self.changed_code[run.name] = changes
         if changes.guesses:
             self.guesses[run.name] = changes.guesses
-        if versions := before.other_versions(now):
-            self.other_versions[run.name] = versions
         if OTHER_COMMAND_LINE in changes.unknown:
             self.other_command_line.append(run.name)
 
@@ -132,6 +152,22 @@ class RunComparison:
                 f"{self._describe_code_changes()}; this affects {self._describe_runs(self.changed_code)}; "
                 f"{RERUN_CHANGED}, keep them with --accept-code (accept_code=True), or {USE_ANOTHER_FOLDER}"
             )
+
+    def check_acceptable(self, runs: Sequence[PlannedRun]) -> None:
+        """Raise SettingError if changed code gives a run's trained tensors other shapes. Each model is built once."""
+        by_model = {
+            run.experiment.model_dump_json(include={"model": True, "data": {"dataset"}}): run
+            for run in runs
+            if run.name in self.changed_code and _has_custom_model(run.experiment)
+        }
+        for run in by_model.values():
+            recorded = Recorded.read(self.folder / file_names.RUNS / run.name)
+            experiment = recorded.experiment(settings_for_resume(run.experiment, recorded.folder))
+            with restoring_torch_settings(), preparing_on_worker(experiment):
+                federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
+                check_shapes(
+                    federation, recorded.folder, recorded.environment, f"{RERUN_CHANGED}, or {USE_ANOTHER_FOLDER}"
+                )
 
     def acceptance_warnings(self) -> list[WarningNote]:
         """Name the changes for which `accept_code` keeps runs."""
@@ -185,6 +221,11 @@ class RunComparison:
         """Count and name runs, as in "6 of the 24 stored runs, such as rule=ours,seed=0-3fa9c1d2e4"."""
         example = f"{'such as ' if len(changed) > 1 else ''}{next(iter(changed))}"
         return f"{len(changed)} of {format_count(len(self.for_stored_run), 'stored run')} ({example})"
+
+
+def _has_custom_model(experiment: Experiment) -> bool:
+    name = experiment.model.name
+    return names_custom_code(name) or bool(registry.registered_by_user({name})) or has_custom_networks(experiment)
 
 
 def _files_written_by_runs(index: Index) -> dict[str, str]:

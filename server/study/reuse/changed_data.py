@@ -22,6 +22,7 @@ from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
 from fedgen.server.run.resuming.embedded_samples import embeds_same_samples
+from fedgen.server.run.resuming.moved_experiment import at_paths_of
 from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
 from fedgen.server.store.code_identity import CodeChanges
@@ -114,9 +115,9 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 
 
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
-    """Return a stored run's experiment with the data folder and the version of the reader that are planned now."""
+    """Return a stored run's experiment with the paths of the data and the version of the reader that are planned."""
     experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
-    experiment = with_values(experiment, runtime={"data_dir": planned.runtime.data_dir})
+    experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:
         with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}

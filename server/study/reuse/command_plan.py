@@ -33,6 +33,7 @@ from fedgen.server.study.reuse.more_rounds import (
     restart_if_needed,
     stretched_run_warnings,
 )
+from fedgen.server.study.reuse.moved_runs import StudyMoves, at_present_paths
 from fedgen.server.study.reuse.stored_references import stored_references
 from fedgen.server.study.runner import StudyOptions
 from fedgen.settings.experiment import Experiment
@@ -79,7 +80,7 @@ def plan_command(
     study_name = first_experiment.experiment.name
     folder = local_path(out) if out is not None else Path("runs") / study_name
 
-    # 1. Give the runs the references, names and defaults of those that are stored.
+    # 1. Give the runs the references, names, defaults and paths of those that are stored.
     stored_index_bytes = read_index_bytes(folder)
     stored_runs = StoredRuns(folder)
     earlier_references = stored_references(folder, tables, options)
@@ -95,8 +96,9 @@ def plan_command(
     earlier_plan, resets_parameters = _plan_of_earlier_version(stored_runs, planned, tables, sweep, source, options)
     warnings: list[str] = [*earlier_plan_warnings(planned, earlier_plan, resets_parameters)]
     planned = earlier_plan or planned
-    matched = stored_runs.match(planned)
-    warnings += kept_default_warnings(stored_runs, planned, matched)
+    moves = StudyMoves.find(stored_runs.index, planned)
+    matched = stored_runs.match(planned, moves.as_stored)
+    warnings += kept_default_warnings(stored_runs, [*map(moves.as_stored, planned)], matched)
     matched, notes = restart_if_needed(folder, matched)
 
     # 2. Select this command's share of them, and what it does with the selected ones.
@@ -120,10 +122,13 @@ def plan_command(
         resets_parameters=resets_parameters,
         keeps_derived_values=bool(earlier_plan) and not resets_parameters,
         references=earlier_references,
+        labels=moves.labels_as_stored(index.labels),
     )
     other_settings |= find_overlong_runs(folder, runs, final_rounds, options.rerun_changed)
     kept_runs = [run for run in runs if run.name not in other_settings]
     warnings += [*stretched_run_warnings(folder, kept_runs), *_old_key_warnings(tables, first_experiment)]
+    runs = [*map(at_present_paths, runs)]
+    final_runs = {candidate: at_present_paths(run) for candidate, run in final_runs.items()}
     return CommandPlan(study_name, runs, final_runs, other_settings, index, notes, warnings, stored_index_bytes)
 
 

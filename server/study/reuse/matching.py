@@ -17,7 +17,7 @@ run whose value of that setting describes what the old version did matches exact
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -60,11 +60,13 @@ class StoredRuns:
         self._missing_keys_per_version = {run.keys_added_later for run in all_stored}
         self._names_by_id = _group_names_by_id(self.index)
 
-    def match(self, planned: Sequence[PlannedRun]) -> list[PlannedRun]:
+    def match(
+        self, planned: Sequence[PlannedRun], at_stored_paths: Callable[[PlannedRun], PlannedRun] = lambda run: run
+    ) -> list[PlannedRun]:
         """Return the runs with the study's defaults. One that has a match, even with fewer rounds, takes its name."""
         if not self._settings_by_name:
             return list(planned)
-        runs = [self._run_as_stored(run) for run in planned]
+        runs = [self._run_as_stored(run, at_stored_paths) for run in planned]
         # Each planned run takes its best match that is still free.
         names: dict[int, str] = {}
         for position, name in self._find_matches(runs):
@@ -72,11 +74,12 @@ class StoredRuns:
                 names[position] = name
         return [replace(run, name=names.get(position, run.name)) for position, run in enumerate(runs)]
 
-    def _run_as_stored(self, run: PlannedRun) -> PlannedRun:
-        """Give a run the defaults with which the study began, which may change its id and so its name."""
-        experiment = self.experiment_as_stored(run.experiment, swept=run.point)
-        run_id = compute_run_id(experiment, experiment.federation.rounds)
-        return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
+    def _run_as_stored(self, run: PlannedRun, at_stored_paths: Callable[[PlannedRun], PlannedRun]) -> PlannedRun:
+        """Give a run the defaults and the paths with which the study began, which may change its id and so its name."""
+        run = replace(run, experiment=self.experiment_as_stored(run.experiment, swept=run.point))
+        run = at_stored_paths(run)  # only now, as some defaults follow from the files
+        run_id = compute_run_id(run.experiment, run.experiment.federation.rounds)
+        return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id)
 
     def _with_stored_form_of_model(self, experiment: Experiment) -> Experiment:
         """Spell out the default components within the model, such as a GAN's networks, if the stored runs do.
