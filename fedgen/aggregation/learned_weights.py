@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from operator import itemgetter
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import numpy as np
 import torch
@@ -15,6 +13,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule, check_finite
 from fedgen.basics.classification import Classification
+from fedgen.basics.partial_sort import first_by_key
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, ReportContext, Rows
 from fedgen.exhibits import ReportItem, Table
 from fedgen.machine.device import on_host
@@ -23,7 +22,10 @@ from fedgen.registry import register
 from fedgen.rows import Combine
 
 CLIENTS, RECORDS = "learned_weights.clients", "learned_weights.records"
-"""Memory keys: the sorted clients int64[N] that the rule has weighed, and their `ClientRecord`s as float64[N, 3]."""
+"""Memory keys: the sorted clients int64[N] that the rule has weighed, and their records float64[N, 3]."""
+
+LOGIT, ROUNDS, TOTAL_WEIGHT = range(3)
+"""Columns: a client's last logit, the rounds in which it was weighed, and the sum of its weights in equal shares."""
 
 MAX_REPORTED_CLIENTS = 100
 
@@ -34,14 +36,6 @@ NEEDS_RUN = (
     "it needs the gradient of the loss on the server's samples, which only a run of fedgen can compute; "
     "use it in fedgen.run, or choose another rule"
 )
-
-
-class ClientRecord(NamedTuple):
-    """A client's last logit, the rounds in which it was weighed, and the sum of its weights in equal shares."""
-
-    logit: float = 0.0
-    rounds: float = 0.0
-    total_weight: float = 0.0
 
 
 @register("rule", "learned_weights")
@@ -98,8 +92,9 @@ class LearnedWeights(BaseRule):
             coefficients = torch.from_numpy(capped_softmax(logits, self.cap) * clipping)
             return updates.map(Combine(coefficients[None])).collect()[0], coefficients
 
-        records = _read_records(context.memory)
-        logits = self.retention * np.array([records[client].logit for client in context.clients.tolist()])
+        known, records = _records_with(context.memory, context.clients)
+        places = known.searchsorted(context.clients.numpy())
+        logits = self.retention * records[places, LOGIT]
         for _ in range(self.steps):
             gradient = context.loss_gradient(combine(logits)[0])
             products = on_host(updates.map(InnerProducts(gradient)).collect()).sum(1).numpy()
@@ -107,20 +102,23 @@ class LearnedWeights(BaseRule):
 
         aggregate, coefficients = combine(logits)
         shares = capped_softmax(logits, self.cap)
-        for client, logit, share in zip(context.clients.tolist(), logits - np.median(logits), shares, strict=True):
-            earlier = records[client]
-            records[client] = ClientRecord(logit, earlier.rounds + 1, earlier.total_weight + share * len(shares))
+        records[places, LOGIT] = logits - np.median(logits)
+        np.add.at(records, (places, ROUNDS), 1)  # a buffer may hold several updates of one client
+        np.add.at(records, (places, TOTAL_WEIGHT), shares * len(shares))
+        memory = {CLIENTS: torch.from_numpy(known), RECORDS: torch.from_numpy(records)}
         diagnostics = Diagnostics(by_row={"weight": torch.from_numpy(shares)})
-        return Aggregation(aggregate, coefficients, _as_memory(records), diagnostics)
+        return Aggregation(aggregate, coefficients, memory, diagnostics)
 
     def exhibits(self, memory: Tensors, context: ReportContext) -> Sequence[ReportItem]:
-        rows = [
-            (context.names[client] if context.names else client, round(total / rounds, 2), int(rounds), round(logit, 2))
-            for client, (logit, rounds, total) in _read_records(memory).items()
-        ]
-        if not rows:
+        if CLIENTS not in memory:
             return []
-        lowest = sorted(rows, key=itemgetter(1))[:MAX_REPORTED_CLIENTS]
+        clients, records = memory[CLIENTS].numpy(), memory[RECORDS].numpy()
+        mean_weights = (records[:, TOTAL_WEIGHT] / records[:, ROUNDS]).round(2)
+        shown = first_by_key(np.arange(len(clients)), mean_weights, MAX_REPORTED_CLIENTS)
+        lowest = [
+            (context.names[client] if context.names else client, round(total / rounds, 2), int(rounds), round(logit, 2))
+            for client, (logit, rounds, total) in zip(clients[shown].tolist(), records[shown].tolist(), strict=True)
+        ]
         title = "The clients with the lowest learned weights (1 is the equal share; rounds of exclusion do not count)"
         return [
             Table("learned-weights", title, ("client", "mean weight", "rounds weighed", "last logit"), tuple(lowest))
@@ -156,17 +154,16 @@ def _relative_harm(harm: Array) -> Array:
     return clipped
 
 
-def _read_records(memory: Tensors) -> defaultdict[int, ClientRecord]:
-    records: defaultdict[int, ClientRecord] = defaultdict(ClientRecord)
-    if CLIENTS in memory:
-        records.update(zip(memory[CLIENTS].tolist(), map(ClientRecord._make, memory[RECORDS].tolist()), strict=True))
-    return records
-
-
-def _as_memory(records: Mapping[int, ClientRecord]) -> Tensors:
-    clients = sorted(records)
-    values = torch.tensor([records[client] for client in clients], dtype=torch.float64)
-    return {CLIENTS: torch.tensor(clients), RECORDS: values}
+def _records_with(memory: Tensors, clients: Tensor) -> tuple[Array, Array]:
+    """Return the sorted clients int64[N] of the memory and of clients[n], and a copy of their records float64[N, 3]."""
+    senders = np.unique(clients.numpy())
+    if CLIENTS not in memory:
+        return senders, np.zeros((len(senders), 3))
+    known = memory[CLIENTS].numpy()
+    places = known.searchsorted(senders)
+    is_new = known.take(places, mode="clip") != senders
+    records = np.insert(memory[RECORDS].numpy(), places[is_new], 0, axis=0)
+    return np.insert(known, places[is_new], senders[is_new]), records
 
 
 @dataclass(frozen=True)

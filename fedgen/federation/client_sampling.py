@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.partial_sort import first_by_key
 from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.machine.random_generator import system_uniform
 from fedgen.network.scheduling.churn import Churn
@@ -58,7 +59,7 @@ class Participants:
         if byzantine.per_cohort and byzantine.clients and byzantine.attacks_in(round):
             return self._sample_with_attackers(round, size, byzantine.per_cohort)
         if size < len(clients):
-            return np.sort(self._order_candidates(round)[:size].numpy())
+            return np.sort(first_by_key(*self._candidates(round), size))
         return clients
 
     def _sample_independently(self, round: int, probability: float) -> Array:
@@ -71,23 +72,22 @@ class Participants:
 
     def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
         """Sample a sorted cohort of `size` clients, with `attackers` Byzantine ones; fewer if too many are away."""
-        order = self._order_candidates(round)
-        byzantine = self.is_compromised(order, round)
-        chosen_attackers = order[byzantine][:attackers]
-        chosen_honest = order[~byzantine][: size - attackers]
-        return np.sort(torch.cat([chosen_attackers, chosen_honest]).numpy())
+        clients, keys = self._candidates(round)
+        is_byzantine = self.is_compromised(torch.from_numpy(clients), round).numpy()
+        chosen_attackers = first_by_key(clients[is_byzantine], keys[is_byzantine], attackers)
+        chosen_honest = first_by_key(clients[~is_byzantine], keys[~is_byzantine], size - attackers)
+        return np.sort(np.concatenate([chosen_attackers, chosen_honest]))
 
-    def _order_candidates(self, round: int) -> Tensor:
-        """Return the clients from which a cohort is taken, in random order.
+    def _candidates(self, round: int) -> tuple[Array, Array]:
+        """Return the clients from which a cohort is taken, and the random keys that order them.
 
         Present clients take the places of those that are away, unless the privacy noise assumes sampling from all.
         """
-        order = self._sample_clients("cohort", round, len(self._all_clients))
-        if self._experiment.privacy.epsilon is not None:
-            return order
-        candidates = order.numpy()
-        is_present = ~self.find_away(round)[candidates]
-        return torch.from_numpy(candidates[is_present])
+        clients = self._all_clients.numpy()
+        keys = self._streams.words("cohort", round, self._all_clients, 1)[:, 0]
+        if self._experiment.privacy.epsilon is None and (is_away := self.find_away(round)).any():
+            return clients[~is_away], keys[~is_away]
+        return clients, keys
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
         """Cut clients into the blocks that train together. Clients of similar size share a block, to save padding.
@@ -162,4 +162,4 @@ class Participants:
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
         random_keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]
-        return torch.from_numpy(random_keys.argsort(kind="stable")[:count])
+        return torch.from_numpy(first_by_key(self._all_clients.numpy(), random_keys, count))
