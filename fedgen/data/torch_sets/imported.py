@@ -46,6 +46,7 @@ from fedgen.data.torch_sets.splits import (
     with_indexed_sets,
 )
 from fedgen.data.torch_sets.target_transforms import follow_target_transforms
+from fedgen.data.torch_sets.tensor_sets import copy_tensors
 from fedgen.data.torch_sets.unlabelled import with_one_class
 from fedgen.data.vision.image_decoding import as_displayed, pixels_of, stored_images, unify_images
 from fedgen.errors import SettingError
@@ -450,6 +451,8 @@ def _owners(owners: Sequence[object]) -> Array | None:
 def _whole_part(name: str, data: Any, reading: int) -> ImportedSplit:
     from PIL.Image import Image
 
+    if (tensors := copy_tensors(data)) is not None:
+        return ImportedSplit(*tensors, None, False, ())
     records = all_samples(name, data)
     if not records:
         raise SettingError(f"data.dataset {name!r} gives no samples")

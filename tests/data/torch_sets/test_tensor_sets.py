@@ -1,0 +1,56 @@
+"""Data sets of tensors are copied at once, to the same arrays as if they were read sample by sample."""
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset, random_split
+
+from fedgen.data.torch_sets.tensor_sets import copy_tensors
+from fedgen.federation import Federation
+
+X, Y = torch.arange(1200.0).reshape(4, 300).T, torch.arange(300) % 3
+WHOLE = TensorDataset(X, Y)
+
+
+class Doubling(TensorDataset):
+    def __getitem__(self, index):
+        return 2 * X[index], Y[index]
+
+
+COPIED = {
+    "whole": WHOLE,
+    "split": random_split(WHOLE, [0.7, 0.3], torch.Generator().manual_seed(0))[0],
+    "nested": Subset(Subset(WHOLE, range(5, 90)), torch.tensor([3, -1, 3])),
+    "joined": ConcatDataset([Subset(WHOLE, np.array([4, 2])), TensorDataset(X.double(), Y.int()), Subset(WHOLE, [])]),
+}
+READ = {
+    "subclass": Subset(Doubling(X, Y), [1]),
+    "three tensors": TensorDataset(X, Y, Y),
+    "other shapes": ConcatDataset([WHOLE, TensorDataset(X[:, :2], Y)]),
+    "bfloat16": TensorDataset(X.bfloat16(), Y),
+    "empty": TensorDataset(X[:0], Y[:0]),
+    "beyond the end": Subset(WHOLE, [300]),
+}
+
+
+@pytest.mark.parametrize("data", COPIED.values(), ids=COPIED)
+def test_the_copies_equal_the_stacked_samples(data):
+    for place, (copied, source) in enumerate(zip(copy_tensors(data), (X, Y), strict=True)):
+        expected = np.stack([np.asarray(data[index][place]) for index in range(len(data))])
+        np.testing.assert_array_equal(copied, expected, strict=True)
+        assert copied.flags.c_contiguous
+        assert not np.shares_memory(copied, source.numpy())
+
+
+@pytest.mark.parametrize("data", READ.values(), ids=READ)
+def test_other_data_sets_are_left_to_the_reader(data):
+    assert copy_tensors(data) is None
+
+
+def test_a_run_reads_few_single_samples(tiny, monkeypatch):
+    data = TensorDataset(X.repeat(20, 1), Y.repeat(20))
+    reads, read = [], TensorDataset.__getitem__
+    monkeypatch.setattr(TensorDataset, "__getitem__", lambda data, index: reads.append(index) or read(data, index))
+    federation = Federation(tiny(data={"train": data, "test": WHOLE}))
+    assert len(federation.dataset.y) == len(data)
+    assert len(reads) < len(data) / 10
