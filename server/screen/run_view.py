@@ -49,6 +49,9 @@ EVERY_S = 30.0
 REPORT_EVERY_S = 10.0
 """The minimum duration for which a forecast is shown."""
 
+SPARKLINE_POINTS = 2000
+"""The maximum number of values that a sparkline averages, as it is drawn several times a second."""
+
 
 class PlainView(ProgressView):
     """One line per round, at most one per second, always the first and the last; no escape codes."""
@@ -300,7 +303,8 @@ class LiveView(ProgressView):
     def _add_metric(self, table: Table, name: str) -> None:
         from rich.text import Text
 
-        values = [value for _, value in self.tally.histories.get(name, [])]
+        history = self.tally.histories.get(name, [])
+        values = [value for _, value in history[:: 1 + len(history) // SPARKLINE_POINTS]]
         words = in_words(name)
         label = words if len(words) <= 10 else words[:9] + "…"
         now = Text(human_metric(name, self.tally.latest[name]), style="bold")

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import asdict
+from math import ceil, lcm
 from typing import ClassVar, TextIO
 
 from fedgen.evaluation.units import Units
 from fedgen.files.progress import reporting_to
-from fedgen.server.early_stopping import Directions, Points, SelectedRound, select_round
+from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round
 from fedgen.server.formatting import (
     OUTCOMES,
     format_count,
@@ -81,6 +83,7 @@ LONG_S = 5.0
 Clock = Callable[[], float]
 
 RECENT_ROUNDS = 50
+"""The minimum number of rounds over which the pace is measured."""
 
 
 class Tally:
@@ -92,6 +95,7 @@ class Tally:
         self.leading = ""
         self.rounds, self._is_open_ended = 0, False
         self.members = "clients"
+        self._recent_rounds = RECENT_ROUNDS
         self._empty()
 
     def _empty(self) -> None:
@@ -105,6 +109,7 @@ class Tally:
         self.up = 0
         self.down = 0
         self.histories: dict[str, Points] = {}
+        self._best_positions: dict[str, int] = {}  # in the histories, so that no display searches them
         self.latest: dict[str, float | str | None] = {}
         self.units = Units()
         self.missing: tuple[str, ...] = ()
@@ -118,6 +123,10 @@ class Tally:
         self.leading = plan.leading
         self.rounds, self._is_open_ended = plan.rounds, plan.is_open_ended
         self.members = members_of(plan.experiment.federation.mode)
+        # Every window has equally many evaluations and checkpoints, however rare and costly they are.
+        intervals = plan.experiment.federation.evaluate_every, plan.experiment.runtime.checkpoint_every
+        period = lcm(*(interval for interval in intervals if isinstance(interval, int) and interval < plan.rounds))
+        self._recent_rounds = period * ceil(RECENT_ROUNDS / period)
         self._empty()
         self.units = Units(plan.in_per_cent).after(*(record.metrics for record in plan.earlier))
         self.forecast_s = plan.round_s
@@ -130,7 +139,7 @@ class Tally:
         """Rounds wait for something, or begin (what = ""): the pace is measured again."""
         self.waiting = what
         self.finished = 0, 0
-        self.stamps: deque[float] = deque([self.clock()], maxlen=RECENT_ROUNDS + 1)
+        self.stamps: deque[float] = deque([self.clock()], maxlen=self._recent_rounds + 1)
 
     def on_event(self, event: Event) -> None:
         """Record a named client that has failed in the current round."""
@@ -162,7 +171,15 @@ class Tally:
         for name, value in measures(self.units.as_fractions(record.metrics)).items():
             self.latest[name] = value
             if isinstance(value, float):
-                self.histories.setdefault(name, []).append((record.round, value))
+                self._add_point(name, (record.round, value))
+
+    def _add_point(self, name: str, point: tuple[int, float]) -> None:
+        history = self.histories.setdefault(name, [])
+        history.append(point)
+        if name in self.directions:
+            leader = history[self._best_positions.setdefault(name, 0)]
+            if best([leader, point], self.directions[name]) != leader:
+                self._best_positions[name] = len(history) - 1
 
     @property
     def metric(self) -> str | None:
@@ -170,7 +187,11 @@ class Tally:
 
     def chosen(self, name: str) -> SelectedRound | None:
         """The metric at the round that the validation set chooses so far, if there is one."""
-        return select_round(name, self.histories, self.directions)
+        leaders = {by: [self.histories[by][position]] for by, position in self._best_positions.items()}
+        history = self.histories.get(name, [])
+        positions = (bisect_left(history, (round,)) for ((round, _),) in leaders.values())
+        at_their_rounds = [history[position] for position in positions if position < len(history)]
+        return select_round(name, {**leaders, name: at_their_rounds}, self.directions)
 
     @property
     def progress(self) -> str:
@@ -185,7 +206,7 @@ class Tally:
 
     @property
     def seconds_a_round(self) -> float | None:
-        """Mean over the last 50 rounds; None before the first one has ended."""
+        """Mean over the recent rounds; None before the first one has ended."""
         stamps = self.stamps
         return (stamps[-1] - stamps[0]) / (len(stamps) - 1) if len(stamps) > 1 else None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import io
 import math
 import sys
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
+from fedgen.server.early_stopping import select_round
 from fedgen.server.formatting import human_bytes, human_count, human_metric, human_seconds, leading_metric, sparkline
 from fedgen.server.screen.run_view import LiveView, PlainView, end_line, plain_line, view_for
 from fedgen.server.screen.view_base import Tally
@@ -554,3 +556,27 @@ def test_no_record_breaks_a_view(
         view.note(note)
         view.end(result)
     assert "\x1b" not in stream.getvalue()
+
+
+@pytest.mark.parametrize(("table", "key"), [("federation", "evaluate_every"), ("runtime", "checkpoint_every")])
+def test_the_time_left_counts_rare_costly_rounds(table, key):
+    clock, planned = Clock(), plan(4000)
+    tally = Tally(clock)
+    tally.begin(replace(planned, experiment=planned.experiment.replace(**{table: {key: 200}})))
+    end_s = clock.now + 4000 + 20 * 60
+    for number in range(2000):
+        clock.now += 1 + 60 * ((number + 1) % 200 == 0)
+        tally.add(record(number))
+        if number >= 200:
+            assert tally.eta_s == pytest.approx(end_s - clock.now, rel=0.05)
+
+
+def test_the_best_round_is_found_without_searching_all_rounds():
+    view, calls = PlainView(io.StringIO(), Clock()), []
+    view.start(plan(2000))
+    for number in range(501):
+        with cProfile.Profile() as profile:
+            view.round(record(number, number % 7 / 10))
+        calls.append(sum(entry.callcount for entry in profile.getstats()))
+        assert view.tally.chosen("accuracy") == select_round("accuracy", view.tally.histories, WAYS)
+    assert calls[500] < 1.1 * calls[50]
