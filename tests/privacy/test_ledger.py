@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf, sqrt
@@ -29,6 +30,20 @@ def test_gaussian_releases_compose_to_one_gaussian_release(multipliers: list[flo
     entries = [PrivacyCost("a mean", each, times=times) for each in multipliers]
     one = 1 / sqrt(times * sum(each**-2 for each in multipliers))
     assert epsilon_of(entries, DELTA) == pytest.approx(epsilon(one, DELTA), rel=1e-9)
+
+
+@given(st.lists(st.tuples(st.sampled_from([1.0, 2.0, 3.0]), st.lists(st.integers(0, 9), max_size=6)), max_size=10))
+@settings(max_examples=100, deadline=None)
+def test_the_accounts_are_those_that_no_client_exceeds(charges) -> None:
+    ledger, by_client = Ledger(), defaultdict(Counter)
+    for multiplier, clients in charges:
+        ledger = ledger.with_charges([PrivacyCost("a mean", multiplier)], torch.tensor(clients, dtype=torch.int64))
+        for client in clients:
+            by_client[client][multiplier] += 1
+    paid = by_client.values()
+    expected = {tuple(sorted(own.items())) for own in paid if not any(other > own for other in paid)}
+    accounts = [tuple((cost.multiplier, cost.times) for cost in account) for account in ledger.accounts()]
+    assert sorted(accounts) == sorted(expected)
 
 
 def test_sample_level_noise_guarantees_nothing_to_a_participant() -> None:
