@@ -25,6 +25,7 @@ class Topic(StrEnum):
     DATA_SCALE = "data_scale"
     DEGRADED = "degraded"
     DISARMED = "disarmed"
+    DISK_SPACE = "disk_space"
     DIVERGED = "diverged"
     DUPLICATES = "duplicates"
     EARLIER_RUN = "earlier_run"

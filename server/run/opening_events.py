@@ -16,6 +16,7 @@ from fedgen.server.metric_directions import directions
 from fedgen.server.pools.pool import Usage
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.notes.disk_space import disk_warning
 from fedgen.server.run.observers import Observers
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.logs import Journal
@@ -62,6 +63,8 @@ class Opening:
             self.add("data", f"{self.federation.dataset.name}: {schema.sentence}")
         for note in self._deployment.notes(self.federation, of_data=not self._is_resumed):
             self.add("note", note)
+        if warning := disk_warning(self.federation, self.folder):
+            self.add("note", warning)
 
     def announce(
         self,
