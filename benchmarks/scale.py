@@ -2,7 +2,7 @@
 
 python -m benchmarks.scale [--tiny] [PART ...]
 
-Parts: rounds, clients, cohort, peers, runs, table. Every command runs in a process of its own; memory is
+Parts: rounds, clients, cohort, peers, runs, table, long. Every command runs in a process of its own; memory is
 the most that it occupied. Samples are drawn from digits, or from normal distributions.
 """
 
@@ -20,6 +20,7 @@ from time import monotonic, sleep
 
 import numpy as np
 
+from benchmarks.helpers import long_runs
 from benchmarks.helpers.harness import ROOT, run_benchmark, table
 
 DEGRADED = 3
@@ -172,6 +173,28 @@ def own_table(seeds: list[int], tiny: bool) -> str:
     return table(COLUMNS, [found.row(f"{count:,} rows")])
 
 
+def long(seeds: list[int], tiny: bool) -> str:
+    """Runs of published length with the default checkpoints, each beside a run of a tenth of its rounds."""
+    rows = []
+    for case in long_runs.CASES:
+        length = 20 if tiny else long_runs.CASES[case].rounds
+        whole = long_runs.measure(case, length, tiny)
+        tenth = whole if tiny else long_runs.measure(case, length // 10, tiny)
+        pace = f"{whole.first_tenth_ms:.2f}, {whole.last_tenth_ms:.2f}"
+        memory = f"{tenth.peak_bytes / 1e6:,.0f}, {whole.peak_bytes / 1e6:,.0f}"
+        disk = f"{whole.written_bytes / 1e6:,.0f}, {whole.kept_bytes / 1e6:,.0f}"
+        rows.append([case, f"{length:,}", pace, memory, disk, f"{whole.last_resume_s:.1f}"])
+    columns = (
+        "workload",
+        "rounds",
+        "CPU ms a round: first, last tenth",
+        "peak MB: a tenth as long, whole",
+        "MB written, kept",
+        "last resume, CPU s",
+    )
+    return table(columns, rows)
+
+
 WRITTEN = 1_000
 """Rows of a table that are made together; they divide its number of rows."""
 
@@ -196,6 +219,7 @@ PARTS = {
     "peers": peers,
     "runs": runs,
     "table": own_table,
+    "long": long,
 }
 
 

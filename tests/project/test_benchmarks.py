@@ -30,6 +30,7 @@ from paths import ROOT
                 "100 peers |",
                 "fedgen compare, 20 runs |",
                 "2,000 rows |",
+                "SPSA, 10 clients | 20 |",
             ),
             marks=pytest.mark.slow,
         ),
