@@ -352,7 +352,7 @@ def tiny() -> Callable[..., Experiment]:
         "model": {"name": "logistic"},
         "training": {"steps": 1, "batch_size": 16},
         "federation": {"rounds": 2, "cohort": 4},
-        "runtime": {"backend": "serial"},
+        "runtime": {"backend": "serial", "checkpoint_every": 10},
         "tracking": {"report": False},
     }
 

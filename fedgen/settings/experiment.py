@@ -79,8 +79,8 @@ from fedgen.settings.sections import (
     VirtualTimeSection,
 )
 
-QUIET_IF_WRITTEN = {"training": "device", "aggregation": "rule", "byzantine": "clients"}
-"""Table -> a key whose default can cause a warning, unless the user has written that value."""
+QUIET_IF_WRITTEN = {"training": "device", "aggregation": "rule", "byzantine": "clients", "runtime": "checkpoint_every"}
+"""Table -> a key whose default causes a warning or yields to a stored run's value, unless the user has written it."""
 
 
 def _default_cohort(tables: Table) -> float:

@@ -109,9 +109,9 @@ class RuntimeSection(Section):
         True, description="compare a few batches of custom code with a worker that is no fork, before training"
     )
     checkpoint_every: Literal["auto"] | Count = Field(
-        10,
-        description="rounds between checkpoints; auto: so that they take under 10 % of the time; the last round is "
-        "always saved",
+        "auto",
+        description="rounds between checkpoints; auto: by time, up to a minute apart unless they are slow; the last "
+        "round is always saved",
     )
     keep_checkpoints: int = Field(3, ge=1, description="number of most recent checkpoints to keep")
     block_timeout_s: float = Field(

@@ -103,7 +103,10 @@ def test_a_cancelled_job_leaves_a_checkpoint_and_no_token(slurm: Callable[..., s
 
 def test_a_requeued_job_gives_the_hash_of_an_uninterrupted_run(slurm: Callable[..., str], tmp_path: Path) -> None:
     experiment = tmp_path / "experiment.toml"
-    experiment.write_text("[training]\nblock = 5\n[federation]\nrounds = 1500\n[tracking]\nreport = false\n")
+    experiment.write_text(
+        "[training]\nblock = 5\n[federation]\nrounds = 1500\n[tracking]\nreport = false\n"
+        "[runtime]\ncheckpoint_every = 10\n"
+    )
     folder = tmp_path / "run"
     script = str(ROOT / "deploy/slurm/fedgen.sbatch")
     words = ["--parsable", "--cpus-per-task=1", f"--output={tmp_path}/job.log", script, str(experiment), str(folder)]

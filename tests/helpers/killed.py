@@ -67,6 +67,7 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
     Returns the rounds that it is planned for from then on: `more` than it has played.
     """
     endless = {**tables, "federation": {**tables["federation"], "rounds": ENDLESS}}
+    endless["runtime"] = {"checkpoint_every": 10, **tables.get("runtime", {})}
     command = [sys.executable, "-c", before + SCRIPT, json.dumps(endless), str(folder)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     wait_for_rounds(folder, after, lambda: process.poll() is None)

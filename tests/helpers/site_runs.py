@@ -22,7 +22,7 @@ def experiment(**tables: dict[str, Any]) -> Experiment:
         "model": {"name": "mlp", "hidden": [8]},
         "training": {"block": 1, "steps": 3},
         "federation": {"rounds": 3, "cohort": 1.0},
-        "runtime": {"backend": "serial"},
+        "runtime": {"backend": "serial", "checkpoint_every": 10},
         "tracking": {"report": False},
     }
     if "name" in tables.get("model", {}):

@@ -93,6 +93,8 @@ def changes_in(
     }
     if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
         del changes[READING]
+    if "checkpoint_every" not in given.runtime.model_fields_set:  # and likewise a number that was the default
+        changes.pop("runtime.checkpoint_every", None)
     affecting = [key for key in changes if key != "federation.rounds" and not key.startswith(MAY_CHANGE)]
     refused = [key for key in affecting if key not in ADJUSTABLE]
     if not refused:

@@ -156,6 +156,8 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
 def settings_for_resume(experiment: Experiment, folder: Path) -> dict[str, object]:
     """Return what the run in a folder takes from this command: where it runs, where its data are, and what it logs."""
     overrides: dict[str, object] = {f"runtime.{key}": value for key, value in experiment.runtime}
+    if "checkpoint_every" not in experiment.runtime.model_fields_set:  # earlier versions had a number as the default
+        del overrides["runtime.checkpoint_every"]
     overrides |= {f"tracking.{key}": value for key, value in experiment.tracking}
     overrides["training.device"] = experiment.training.device
     stored = StoredRun(folder).config

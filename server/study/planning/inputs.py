@@ -24,9 +24,6 @@ from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, given_table
 from fedgen.settings.presets import preset_of
 from fedgen.settings.sections import TrainingSection
 
-CHECKPOINTS = 4
-"""The default number of checkpoints of a run in a study."""
-
 
 def read_tables(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
@@ -92,17 +89,8 @@ def _if_equivalent(written: Table, experiment: Experiment, fallback: Table) -> T
 
 
 def with_study_defaults(tables: Table) -> Table:
-    """Add the defaults that make many short runs cheaper: fewer checkpoints, and no work on reports during a run."""
-    rounds = tables.get("federation", {}).get("rounds", Experiment().federation.rounds)
-    runtime = tables.get("runtime", {})
-    checkpoint_every = int(Experiment().runtime.checkpoint_every)
-    if isinstance(rounds, int):  # anything else is refused later
-        checkpoint_every = max(checkpoint_every, rounds // CHECKPOINTS)
-    return {
-        **tables,
-        "tracking": {"report": False, **tables.get("tracking", {})},
-        "runtime": {"checkpoint_every": checkpoint_every, **runtime},
-    }
+    """Add the default that makes many short runs cheaper: no work on reports during a run."""
+    return {**tables, "tracking": {"report": False, **tables.get("tracking", {})}}
 
 
 def replace_objects_in_value_lists(argument: object, held: list[HeldObject]) -> object:

@@ -3,7 +3,11 @@
 import numpy as np
 import pytest
 
+from fedgen import Experiment, RunFailed, run, sweep
+from fedgen.files.atomic import Unwritable
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
+from fedgen.server.store import checkpoint
+from fedgen.server.store.stored_run import StoredRun
 
 
 def saved_at(rounds, round_s, checkpoint_s, first_round=0, earlier_s=0.0):
@@ -54,8 +58,45 @@ def test_a_run_saves_after_its_setup_and_its_first_round():
     assert saved_at(10, 0.001, 0.001, first_round=-3)[0] == [0, 1]
 
 
-def test_a_run_with_automatic_checkpoints_ends_with_one(tiny, run_in):
-    result = run_in(tiny(runtime={"checkpoint_every": "auto"}), "auto")
+SMALL = {"data": {"clients": 4}, "model": {"name": "logistic"}, "tracking": {"report": False}}
+
+
+def experiment(rounds, **runtime):
+    return Experiment(**SMALL, federation={"rounds": rounds}, runtime={"backend": "serial", **runtime})
+
+
+def schedule_of(folder):
+    return StoredRun(folder).setting("runtime", "checkpoint_every")
+
+
+def test_by_default_a_run_saves_after_its_first_and_its_last_round(run_in):
+    result = run_in(experiment(2), "auto")
     names = sorted(path.name for path in (result.folder / "checkpoints").iterdir())
-    assert names == ["round-000001.safetensors", "round-000002.safetensors"]
-    assert result.sha256 == run_in(tiny(runtime={"checkpoint_every": 10}), "numbered").sha256
+    assert (schedule_of(result.folder), names) == ("auto", ["round-000001.safetensors", "round-000002.safetensors"])
+    assert result.sha256 == run_in(experiment(2, checkpoint_every=10), "numbered").sha256
+
+
+def test_a_run_that_cannot_save_fails_in_its_first_round(tmp_path, monkeypatch):
+    def refuse(path, *_):
+        raise Unwritable(f"{path} cannot be written")
+
+    monkeypatch.setattr(checkpoint, "save_tensors", refuse)
+    with pytest.raises(RunFailed, match="round-000001"):
+        run(experiment(500), tmp_path / "run")
+
+
+def test_a_stored_run_keeps_its_number_unless_another_schedule_is_written(tmp_path):
+    run(experiment(1, checkpoint_every=10), tmp_path)  # as the default was
+    run(experiment(2).replace(runtime={"keep_checkpoints": 2}), tmp_path, resume=True)
+    assert schedule_of(tmp_path) == 10
+    run(experiment(3, checkpoint_every="auto"), tmp_path, resume=True)
+    assert schedule_of(tmp_path) == "auto"
+
+
+@pytest.mark.extra
+def test_a_stored_study_keeps_its_runs_and_their_number_and_new_runs_follow_time(tmp_path):
+    (first,) = sweep(experiment(1, checkpoint_every=25), out=tmp_path, seeds=[0]).runs
+    run_id = StoredRun(first.folder).environment["run_id"]
+    folders = [each.folder for each in sweep(experiment(2), out=tmp_path, seeds=[0, 1]).runs]
+    assert [*map(schedule_of, folders)] == [25, "auto"]
+    assert StoredRun(folders[0]).environment["run_id"] == run_id

@@ -81,7 +81,10 @@ def test_a_killed_run_resumes_to_the_same_hash(tmp_path: Path) -> None:
     file.write_text('[data]\nclients = 20\n[model]\nname = "logistic"\n[federation]\nrounds = 100000\n')
     words = [sys.executable, "-m", "fedgen.server", "run", str(file), "--out", str(folder), "--json"]
     guard = subprocess.Popen(
-        [*words, "--set", "runtime.backend=serial"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [*words, "--set", "runtime.backend=serial", "--set", "runtime.checkpoint_every=10"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     )
     wait_for_rounds(folder, 20, lambda: guard.poll() is None)
     child = Path(f"/proc/{guard.pid}/task/{guard.pid}/children").read_text()

@@ -382,6 +382,7 @@ def test_a_failed_run_is_reported_and_stops_no_other(tmp_path: Path) -> None:
 def test_a_killed_study_resumes_to_the_table_of_an_uninterrupted_one(tmp_path: Path) -> None:
     text = (
         "[data]\nclients = 6\n[training]\nsteps = 1\n[federation]\nrounds = 300\ncohort = 6\n"
+        "[runtime]\ncheckpoint_every = 75\n"
         '[sweep]\nseeds = 2\n[sweep.grid]\naggregation.rule = ["mean", "median"]\n'
     )
     file = tmp_path / "study.toml"

@@ -82,6 +82,7 @@ class ClusterRun:
         self.file, self.folder = folder / "experiment.toml", folder / name
         self.file.write_text(FILE.format(rounds=rounds))
         command = ["run", str(self.file), "--out", str(self.folder), "--json", *words]
+        command += ["--set", "runtime.checkpoint_every=10"]
         self.process = cluster.run(*command, number=number, **variables)
 
     def wait_for_rounds(self, rounds: int) -> None:
