@@ -1,4 +1,4 @@
-"""Every rule as a strategy of Flower. Importing this module imports flwr, and checks its version."""
+"""Aggregation rules as strategies of Flower. Importing this module imports flwr, and checks its version."""
 
 import fedgen.plugins.flower.private  # noqa: F401
 from fedgen.plugins.flower.server.model import ModelArrays
