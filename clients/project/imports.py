@@ -13,6 +13,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
+from fedgen.basics.context_variables import set_within
 from fedgen.custom.analysis.bytecode import walk_code
 from fedgen.custom.analysis.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
@@ -37,12 +38,8 @@ class SnapshotLoader(SourceFileLoader):
         if _IS_IMPORTING.get() or _MODULES.around_import is None:
             super().exec_module(module)
             return
-        with _MODULES.around_import(self.name):
-            token = _IS_IMPORTING.set(True)
-            try:
-                super().exec_module(module)
-            finally:
-                _IS_IMPORTING.reset(token)
+        with _MODULES.around_import(self.name), set_within(_IS_IMPORTING, True):
+            super().exec_module(module)
 
     def get_data(self, path: str) -> bytes:
         return self.source if path == self.path else super().get_data(path)

@@ -10,6 +10,8 @@ from functools import wraps
 from traceback import walk_tb
 from typing import Any, ParamSpec, TypeVar
 
+from fedgen.basics.context_variables import set_within
+
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
@@ -25,15 +27,13 @@ def is_debugging() -> bool:
 def debugging(enabled: bool = True) -> Iterator[None]:
     """Enter debug mode. A block that fails raises its first exception, even if a library has wrapped that."""
     raised: list[BaseException] = []
-    token = _RAISED.set(raised if enabled else None)
-    try:
-        yield
-    except Exception as error:
-        if raised and raised[0] is not error:
-            raise raised[0] from raised[0].__cause__
-        raise
-    finally:
-        _RAISED.reset(token)
+    with set_within(_RAISED, raised if enabled else None):
+        try:
+            yield
+        except Exception as error:
+            if raised and raised[0] is not error:
+                raise raised[0] from raised[0].__cause__
+            raise
 
 
 def raise_if_debugging(error: BaseException) -> None:

@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from fedgen.basics.context_variables import set_within
+
 Result = TypeVar("Result")
 
 Collect = Callable[[], Tensor]
@@ -37,8 +39,5 @@ def run_once(work: Callable[[Collect], Result], collect: Collect) -> Result:
 @contextmanager
 def running_once_by(implementation: RunOnce | None) -> Iterator[None]:
     """Let the copies of the server implement `run_once`. None is for code that only this process runs."""
-    token = _RUN_ONCE.set(implementation)
-    try:
+    with set_within(_RUN_ONCE, implementation):
         yield
-    finally:
-        _RUN_ONCE.reset(token)

@@ -12,6 +12,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+from fedgen.basics.context_variables import set_within
+
 THREAD_NAME = "fedgen-readers"
 """The name of the threads that serve readers in the training process. A fork of that process does not need them."""
 
@@ -78,11 +80,8 @@ class Readers:
     @contextmanager
     def serving(self) -> Iterator[None]:
         """Make these the `current_readers` for one task."""
-        token = _CURRENT.set((os.getpid(), self))
-        try:
+        with set_within(_CURRENT, (os.getpid(), self)):
             yield
-        finally:
-            _CURRENT.reset(token)
 
     def close(self) -> None:
         """End the processes for good."""

@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.context_variables import set_within
 from fedgen.basics.notes import Topic
 from fedgen.custom.torchscript import refuse_exported
 from fedgen.custom.tracebacks import format_exception
@@ -56,11 +57,8 @@ _LOAN: ContextVar[WeightLoan | None] = ContextVar("loan", default=None)
 def borrowing_weights(only_reads: bool) -> Iterator[WeightLoan]:
     """If the caller `only_reads` the weights of a model of transformers or peft, do not copy them."""
     loan = WeightLoan()
-    token = _LOAN.set(loan if only_reads else None)
-    try:
+    with set_within(_LOAN, loan if only_reads else None):
         yield loan
-    finally:
-        _LOAN.reset(token)
 
 
 def deep_copy(module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 import numpy as np
 from torch import Tensor
 
+from fedgen.basics.context_variables import set_within
 from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
@@ -114,13 +115,9 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
         return
     description = repr([kind, *map(_seed_material, key)])
     seed = int.from_bytes(sha256(description.encode()).digest()[:8], "little")
-    token = _ACTIVE_CALL.set(SeededCall(kind, seed))
-    try:
-        with own_global_generators():
-            seed_global_generators(seed)
-            yield
-    finally:
-        _ACTIVE_CALL.reset(token)
+    with set_within(_ACTIVE_CALL, SeededCall(kind, seed)), own_global_generators():
+        seed_global_generators(seed)
+        yield
 
 
 def _seed_material(argument: Any) -> object:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import prod
 from typing import Any
 
+from fedgen.basics.context_variables import set_within
 from fedgen.errors import SettingError
 from fedgen.files.progress import EVERY, report_reading
 
@@ -36,11 +37,8 @@ _BUDGET: ContextVar[_Budget | None] = ContextVar("budget", default=None)
 @contextmanager
 def limiting_streams(limit_mb: float) -> Iterator[None]:
     """Limit the memory of all samples that `read_stream` returns inside the block."""
-    token = _BUDGET.set(_Budget(limit_mb))
-    try:
+    with set_within(_BUDGET, _Budget(limit_mb)):
         yield
-    finally:
-        _BUDGET.reset(token)
 
 
 def read_stream(name: str, stream: Iterable[Any]) -> list[Any]:

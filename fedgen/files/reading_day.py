@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import date
 
+from fedgen.basics.context_variables import set_within
+
 _DAY = ContextVar("reading_day", default="")
 
 
@@ -19,8 +21,5 @@ def reading_day() -> date:
 @contextmanager
 def reading_on(day: str) -> Iterator[None]:
     """Read tables as on a day such as "2026-12-31". An empty text changes nothing."""
-    token = _DAY.set(day or _DAY.get())
-    try:
+    with set_within(_DAY, day or _DAY.get()):
         yield
-    finally:
-        _DAY.reset(token)

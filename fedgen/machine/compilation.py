@@ -11,6 +11,8 @@ from threading import Lock
 import torch
 from torch import nn
 
+from fedgen.basics.context_variables import set_within
+
 _WAITING_BLOCK: ContextVar[ExitStack | None] = ContextVar("waiting_block", default=None)
 """The innermost block of `without_compilation`, if torch's compiler has not been imported yet."""
 
@@ -43,7 +45,7 @@ _EAGER_STANCE = _EagerStance()
 def without_compilation() -> Iterator[None]:
     """Run compiled code eagerly. The compiler is not imported for this, as that takes seconds."""
     with ExitStack() as block:
-        block.callback(_WAITING_BLOCK.reset, _WAITING_BLOCK.set(block))
+        block.enter_context(set_within(_WAITING_BLOCK, block))
         notice_compiler()
         yield
 

@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedgen.basics.context_variables import set_within
 from fedgen.machine.device import HOST
 
 _GENERATOR = RLock()
@@ -91,11 +92,8 @@ _ON_HOST: ContextVar[bool] = ContextVar("on_host", default=False)
 @contextmanager
 def drawing_on_host() -> Iterator[None]:
     """Make `DeviceNoise` draw the CPU's numbers on a GPU too, so that results can be compared."""
-    token = _ON_HOST.set(True)
-    try:
+    with set_within(_ON_HOST, True):
         yield
-    finally:
-        _ON_HOST.reset(token)
 
 
 class DeviceNoise:
@@ -129,11 +127,9 @@ def shared_secret(key: bytes | None) -> Iterator[None]:
 
     The key must be secret, and must never be used again.
     """
-    token = _SHARED_SEEDS.set(None if key is None else (key + draw.to_bytes(8, "little") for draw in itertools.count()))
-    try:
+    seeds = None if key is None else (key + draw.to_bytes(8, "little") for draw in itertools.count())
+    with set_within(_SHARED_SEEDS, seeds):
         yield
-    finally:
-        _SHARED_SEEDS.reset(token)
 
 
 def secret_bytes(count: int) -> bytes:

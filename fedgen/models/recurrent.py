@@ -14,6 +14,8 @@ import torch
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from fedgen.basics.context_variables import set_within
+
 _NEEDS_SECOND_DERIVATIVE = ContextVar("needs_second_derivative", default=False)
 _SWITCHED_OFF = ContextVar("switched_off", default=False)
 """Whether cuDNN is off for the recurrent layer that is running."""
@@ -31,12 +33,9 @@ def keep_differentiable(module: nn.Module) -> nn.Module:
 @contextmanager
 def twice_differentiable() -> Iterator[None]:
     """Declare that the gradient of the forward passes in this block will be differentiated."""
-    token = _NEEDS_SECOND_DERIVATIVE.set(True)
-    try:
-        with sdpa_kernel(SDPBackend.MATH):  # fused attention has no second derivative either
-            yield
-    finally:
-        _NEEDS_SECOND_DERIVATIVE.reset(token)
+    # Fused attention has no second derivative either.
+    with set_within(_NEEDS_SECOND_DERIVATIVE, True), sdpa_kernel(SDPBackend.MATH):
+        yield
 
 
 def _switch_off(layer: nn.Module, inputs: object) -> None:

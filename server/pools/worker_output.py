@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.context_variables import set_within
+
 
 @dataclass(frozen=True)
 class Printed:
@@ -122,21 +124,15 @@ _STDOUT_IS_RESERVED = ContextVar("stdout_is_reserved", default=False)
 @contextmanager
 def copying_output(listener: Listener) -> Iterator[None]:
     """Also give the listener the text that is shown in the block."""
-    token = _LISTENERS.set((*_LISTENERS.get(), listener))
-    try:
+    with set_within(_LISTENERS, (*_LISTENERS.get(), listener)):
         yield
-    finally:
-        _LISTENERS.reset(token)
 
 
 @contextmanager
 def reserving_stdout(is_reserved: bool) -> Iterator[None]:
     """Show all output on stderr in the block if stdout `is_reserved`, as for `--json`."""
-    token = _STDOUT_IS_RESERVED.set(is_reserved)
-    try:
+    with set_within(_STDOUT_IS_RESERVED, is_reserved):
         yield
-    finally:
-        _STDOUT_IS_RESERVED.reset(token)
 
 
 def append_output(path: Path, text: str) -> None:

@@ -15,6 +15,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from fedgen.basics.context_variables import set_within
 from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
@@ -55,22 +56,15 @@ _CACHE_SUFFIX: ContextVar[str] = ContextVar("cache_suffix", default="")
 @contextmanager
 def encoding_on_worker(call: Callable[[Callable[[], Tensor]], Tensor] | None) -> Iterator[None]:
     """Let a worker compute the embeddings of GPU runs, given a function that calls its argument there."""
-    token = _WORKER.set(None if call is None else EncoderWorker(call))
-    try:
+    with set_within(_WORKER, None if call is None else EncoderWorker(call)):
         yield
-    finally:
-        _WORKER.reset(token)
 
 
 @contextmanager
 def encoding_here() -> Iterator[None]:
     """Let this machine compute the embeddings, and ignore any cached ones that a worker may have computed."""
-    token = _CACHE_SUFFIX.set(" here")
-    try:
-        with encoding_on_worker(None):
-            yield
-    finally:
-        _CACHE_SUFFIX.reset(token)
+    with set_within(_CACHE_SUFFIX, " here"), encoding_on_worker(None):
+        yield
 
 
 def encode_on_worker(jobs: Iterable[Callable[[], Tensor]]) -> Tensor | None:
@@ -87,13 +81,11 @@ def encode_on_worker(jobs: Iterable[Callable[[], Tensor]]) -> Tensor | None:
 
 
 def _run_job(job: Callable[[], Tensor], label: str) -> Tensor:
-    token = _LABEL.set(label)
-    try:
-        return job()
-    except SettingError as error:  # such as a model that is not in this node's cache
-        raise MachineFault(str(error)) from error
-    finally:
-        _LABEL.reset(token)
+    with set_within(_LABEL, label):
+        try:
+            return job()
+        except SettingError as error:  # such as a model that is not in this node's cache
+            raise MachineFault(str(error)) from error
 
 
 def worker_warnings() -> tuple[str, ...]:
@@ -115,11 +107,11 @@ def encoding_for(device: str, precision: str) -> Iterator[None]:
     on_gpu = device_name(device) != "cpu"
     if has_gpu(device) and chosen_gpu(device) is not None:
         device_of(device)
-    token = _LABEL.set("" if not on_gpu else "cuda tf32" if precision == "tf32" else "cuda")
+    gpu_label = "cuda tf32" if precision == "tf32" else "cuda"
     try:
-        yield
+        with set_within(_LABEL, gpu_label if on_gpu else ""):
+            yield
     finally:
-        _LABEL.reset(token)
         if on_gpu and gpus():
             release_gpu_memory()
 

@@ -17,6 +17,7 @@ from uuid import uuid4
 import numpy as np
 
 from fedgen import registry
+from fedgen.basics.context_variables import set_within
 from fedgen.clients.project.files import InputFile, ProjectFile, hash_file
 from fedgen.clients.project.imports import has_other_code, import_folder_of
 from fedgen.clients.project.snapshot import ProjectSnapshot
@@ -75,11 +76,8 @@ def project_of_run(experiment: Experiment, search_path: Sequence[str], for_clust
         take()
     elif of_study is None and custom_names(tables_of([experiment])):
         _read_modules()  # before they can be edited for a later run
-    token = _OF_RUN.set(take)
-    try:
+    with set_within(_OF_RUN, take):
         yield notes
-    finally:
-        _OF_RUN.reset(token)
 
 
 def snapshot_for(

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
+from fedgen.basics.context_variables import set_within
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues
@@ -309,11 +310,8 @@ def _unchecked_imports(variables: Variables) -> Iterator[str]:
 @contextmanager
 def using_identity_of_study(folder: Path, identity: CodeIdentity) -> Iterator[None]:
     """Let a run take the identity that its study has computed. It has only copies of the variables."""
-    token = _OF_STUDY.set({folder.resolve(): identity})
-    try:
+    with set_within(_OF_STUDY, {folder.resolve(): identity}):
         yield
-    finally:
-        _OF_STUDY.reset(token)
 
 
 def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Path) -> dict[str, str]:
