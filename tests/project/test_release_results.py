@@ -16,7 +16,7 @@ from released_code import call, extract_code
 
 from fedgen import resume
 
-RELEASE = "33051e5cedd3c5fd8b4dcdd330c9659d443dba64"
+RELEASE = "f345fdcb8b3279a7fdaad051828e1da93396282b"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
