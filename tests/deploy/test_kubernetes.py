@@ -132,7 +132,8 @@ def test_the_readme_waits_for_what_it_applies_and_names_resources_that_exist() -
     existing, awaited = set[str](), set[str]()
     for verb, arguments in commands:
         named = set(re.findall(r"(?<= )[a-z]+/[\w-]+(?= |$)", arguments))
-        if verb == "apply" and arguments.startswith("-k deploy"):
+        if verb == "apply" and "-k deploy" in arguments:
+            assert "--server-side" in arguments  # else an annotation of at most 256 KiB repeats the files
             resources = yaml.safe_load_all(rendered(Path(arguments).name))
             existing |= {f"{each['kind'].lower()}/{each['metadata']['name']}" for each in resources}
             awaited = set()
