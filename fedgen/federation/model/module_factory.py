@@ -64,8 +64,10 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
     # Only building it shows whether the name stands for a module or for a `Network`.
     built, rng_before, rng_after = build_with_seed(experiment, targets=dataset.targets)
     if not isinstance(built, nn.Module):
-        make = partial(make_for_device, _network_factory(section, built, dataset, mapped), experiment.training.device)
-        return partial(_with_ordered_head, make, dataset.classes) if experiment.training.compute_loss else make
+        training = experiment.training
+        make_network = _network_factory(section, built, dataset, mapped)
+        make = partial(make_for_device, make_network, training.device, training.precision)
+        return partial(_with_ordered_head, make, dataset.classes) if training.compute_loss else make
     check_supported(built)
     if (notify := ON_BUILT.get()) is not None:
         notify(built)

@@ -17,11 +17,12 @@ from fedgen.machine.device import HOST, device_of, has_gpu
 
 
 class PromptKey(NamedTuple):
-    """What findings depend on. A GPU rounds differently, so CPU runs have their own."""
+    """What findings depend on. A GPU rounds differently from a CPU, and with each `training.precision`."""
 
     revision: str
     prompt: str
     is_gpu_run: bool
+    precision: str
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class PromptFindings:
 PROMPT_FINDINGS: dict[PromptKey, PromptFindings] = {}
 """The findings that this process has made or received."""
 
-_TRAINING_DEVICE = ContextVar("training_device", default="cpu")
+_DEVICE_AND_PRECISION = ContextVar("device_and_precision", default=("cpu", "float32"))
 _IS_SKIPPED = ContextVar("is_skipped", default=False)
 
 
@@ -44,13 +45,13 @@ def findings_for_gpu_runs() -> dict[PromptKey, PromptFindings]:
     return {key: findings for key, findings in PROMPT_FINDINGS.items() if key.is_gpu_run}
 
 
-def make_for_device(make: Callable[[], nn.Module], device: str) -> nn.Module:
-    """Make the module of a run with this `training.device`."""
-    token = _TRAINING_DEVICE.set(device)
+def make_for_device(make: Callable[[], nn.Module], device: str, precision: str) -> nn.Module:
+    """Make the module of a run with this `training.device` and `training.precision`."""
+    token = _DEVICE_AND_PRECISION.set((device, precision))
     try:
         return make()
     finally:
-        _TRAINING_DEVICE.reset(token)
+        _DEVICE_AND_PRECISION.reset(token)
 
 
 @contextmanager
@@ -67,8 +68,8 @@ def find_once(
     revision: str, prompt: str, module: nn.Module, run_trial: Callable[[torch.device], PromptFindings]
 ) -> PromptFindings | None:
     """Return the known findings, or those of a trial of a module on the host. None if the trial is skipped."""
-    name = _TRAINING_DEVICE.get()
-    key = PromptKey(revision, prompt, name.startswith("cuda"))
+    name, precision = _DEVICE_AND_PRECISION.get()
+    key = PromptKey(revision, prompt, name.startswith("cuda"), precision)
     if key not in PROMPT_FINDINGS and not _IS_SKIPPED.get():
         device = device_of(name) if has_gpu(name) else HOST
         with nullcontext() if device == HOST else _StreamedWeights(module, device):

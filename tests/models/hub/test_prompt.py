@@ -13,6 +13,7 @@ from fedgen import Experiment, Result, run
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.models.hub.prompt import CERTAINTY, Prompted
+from fedgen.models.hub.prompt_trial import PROMPT_FINDINGS, PromptFindings, find_once, make_for_device
 from fedgen.server.exports.export_model import export_model
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
@@ -118,3 +119,19 @@ def test_a_model_without_a_language_head_is_refused(folder: Path) -> None:
 def test_errors_are_explained(model: dict[str, Any], message: str, folder: Path) -> None:
     with pytest.raises(SettingError, match=message):
         Federation(experiment(folder, "bert", model=model))
+
+
+def test_each_precision_has_its_own_findings(folder: Path, gpu: torch.device) -> None:
+    """A run after one with tf32 must not get that run's bits."""
+    trials = []
+
+    def run_trial(device: torch.device) -> PromptFindings:
+        trials.append(device)
+        return PromptFindings("", (float(len(trials)),), ())
+
+    def find(precision: str) -> Any:
+        return make_for_device(lambda: find_once(str(folder), PROMPT, torch.nn.Module(), run_trial), "cuda", precision)
+
+    assert [find(precision).mean for precision in ("tf32", "float32", "tf32")] == [(1.0,), (2.0,), (1.0,)]
+    Federation(experiment(folder, "bert", training={"device": "cuda", "precision": "tf32"}))
+    assert any(key.precision == "tf32" and key.revision != str(folder) for key in PROMPT_FINDINGS)
