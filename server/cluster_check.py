@@ -12,7 +12,7 @@ from fedgen.server.doctor.machine import node_names
 from fedgen.server.formatting import printable
 from fedgen.server.pools.on_ray.ray_cluster import connect
 from fedgen.server.pools.on_ray.ray_supervisor import WORKER_TIMEOUT_S
-from fedgen.server.pools.on_ray.ray_workers import Machines, WorkerPlaces, in_short
+from fedgen.server.pools.on_ray.ray_workers import Machines, WorkerPlaces, in_short, put_objects
 from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.worker_records import can_ship, setup_of, with_shipped_data
 
@@ -65,8 +65,8 @@ def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, WorkerStartup]:
         others = frozenset(each["NodeID"] for each in nodes if each is not node)
         if replace(places, avoided=others).places(0):
             actors[name] = worker.options(label_selector={"ray.io/node-id": node["NodeID"]}).remote()
-    objects = ray.put(setup.project.objects)
-    sent = ray.put(replace(setup, project=replace(setup.project, objects={})))
+    setup, objects = put_objects(ray, setup)
+    sent = ray.put(setup)
     calls = {name: actor.greet.remote(sent, objects) for name, actor in actors.items()}
     limit = setup.experiment.runtime.worker_timeout_s
     timeout_s = WORKER_TIMEOUT_S if limit == "auto" else limit

@@ -93,7 +93,7 @@ class ProjectSnapshot:
     variables: Sequence[Variable] = ()
     environment: Mapping[str, str] = field(default_factory=dict, repr=False)
     main: bytes = field(default=b"", repr=False)
-    objects: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    objects: Mapping[str, bytes | memoryview] = field(default_factory=dict, repr=False)
     is_remote: bool = False
     is_for_forks: bool = False
     device_type: str = ""

@@ -11,6 +11,7 @@ it or raises an error. A process that only reads the run's folder has no record,
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import pickle
 import re
@@ -128,7 +129,7 @@ class HeldObject:
 
 _HELD: WeakSet[HeldObject] = WeakSet()
 """All records of this process."""
-_RECEIVED: dict[int, HeldObject] = {}
+_RECEIVED: dict[bytes, HeldObject] = {}
 """The records that another process has sent, by the hash of their pickle."""
 
 
@@ -220,11 +221,11 @@ def standing_in(reference: str, value: object) -> Iterator[None]:
         _HELD.discard(held)
 
 
-def receive(pickled: Mapping[str, bytes]) -> None:
+def receive(pickled: Mapping[str, bytes | memoryview]) -> None:
     """Hold the objects that another process has sent, in place of those that it sent before."""
     received = {}
     for reference, contents in pickled.items():
-        key = hash(contents)  # an object that is sent again is not unpickled again
+        key = hashlib.sha256(contents).digest()  # an object that is sent again is not unpickled again
         if key in _RECEIVED:
             received[key] = _RECEIVED[key]
         else:

@@ -31,6 +31,11 @@ class ObjectCopies:
         shared = federation.learner.model.shared_weights
         return cls(size, size if shared is not None and shared.is_borrowed else 2 * size)
 
+    @property
+    def on_head(self) -> int:
+        """The peak while a coordinator sends the object: its own copies, the pickle, and that in the object store."""
+        return self.per_process + 2 * self.size
+
     def notes(self) -> list[str]:
         """Advise against sending a large object to Ray's workers."""
         if self.size <= LARGE_OBJECT_BYTES:

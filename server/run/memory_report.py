@@ -74,6 +74,8 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
                 rows["copies of the model object"] = fullest.workers * object_bytes
         share = f"{fullest.workers} of {format_count(workers, 'worker')}"
         lines += _table(f"Memory plan for the host of a node with {share} (estimated)", rows, "total")
+        if head_bytes := ObjectCopies.of(federation).on_head:
+            lines.append(f"  plus up to {human_bytes(head_bytes)} on the head for the model object, while it is sent")
     return lines
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import pickle
 import sys
 from collections.abc import Collection, Iterable
 from functools import lru_cache
@@ -16,6 +17,9 @@ from fedgen.custom.records import is_hugging_face_dataset, reduce_with_rows
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
+
+LARGE_TENSOR_BYTES = 1 << 20
+"""The size from which a tensor's values are written straight into the pickle."""
 
 
 def pickle_objects(
@@ -59,6 +63,34 @@ def _reduce_with_hooks(parameter: Any) -> tuple[object, ...]:
     return rebuild, arguments, state, None, None, _restore_hooks
 
 
+def _is_large_plain_tensor(value: Any) -> bool:
+    import torch
+
+    if type(value) is not torch.Tensor or value.layout != torch.strided or value.is_nested or vars(value):
+        return False
+    is_plain = value.is_cpu and value.is_floating_point() and value.is_contiguous() and not value.requires_grad
+    return is_plain and value.nbytes >= LARGE_TENSOR_BYTES
+
+
+def _reduce_without_copy(tensor: Any) -> tuple[object, ...]:
+    """torch would copy the values into bytes, which both the pickler and the unpickler keep until the end."""
+    import torch
+
+    values = pickle.PickleBuffer(tensor.view(-1).view(torch.uint8).numpy())
+    return _rebuild_tensor, (values, tuple(tensor.shape), tensor.stride(), tensor.dtype)
+
+
+def _rebuild_tensor(values: bytearray, shape: tuple[int, ...], stride: tuple[int, ...], dtype: Any) -> Any:
+    """Copy the values into memory that is aligned as torch's own, and free those that the unpickler holds."""
+    import torch
+
+    tensor = torch.empty_strided(shape, stride, dtype=dtype, device="cpu")
+    tensor.copy_(torch.frombuffer(values, dtype=dtype).view(shape))
+    del values[:1]  # else `clear` shrinks the block in place, and the rest is too small for an equal tensor
+    values.clear()
+    return tensor
+
+
 def _cached(function: Any, options: dict[str, Any]) -> Any:
     return lru_cache(**options)(function)
 
@@ -86,6 +118,18 @@ class TooLarge(Exception):
     """A pickle would exceed its limit."""
 
 
+class _PickleParts:
+    """A file that keeps what is written without copying it. A growing buffer would briefly exist twice."""
+
+    def __init__(self) -> None:
+        self.parts: list[Any] = []
+        self.size_bytes = 0
+
+    def write(self, part: Any) -> None:
+        self.parts.append(part)
+        self.size_bytes += memoryview(part).nbytes
+
+
 def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False) -> bytes:
     """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`.
 
@@ -98,7 +142,7 @@ def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False)
     class Pickler(CloudPickler):
         def reducer_override(self, each: Any) -> Any:
             is_dense = type(each) is np.ndarray or (isinstance(each, torch.Tensor) and each.layout == torch.strided)
-            if buffer.tell() > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
+            if file.size_bytes > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
                 raise TooLarge
             if each is os.environ:  # every process has its own
                 return getattr, (os, "environ")
@@ -116,6 +160,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False)
             is_trained = isinstance(each, torch.nn.Parameter) and each.requires_grad
             if is_trained and (each._backward_hooks or each._post_accumulate_grad_hooks):
                 return _reduce_with_hooks(each)
+            if _is_large_plain_tensor(each):
+                return _reduce_without_copy(each)
             # torch would send the whole storage with every slice of it.
             if (
                 type(each) is torch.Tensor
@@ -125,8 +171,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False)
                 return each.detach().clone().__reduce_ex__(4)
             return super().reducer_override(each)  # type: ignore[no-untyped-call]
 
-    buffer = io.BytesIO()
-    Pickler(buffer).dump(value)  # type: ignore[no-untyped-call]
-    if buffer.tell() > most_bytes:
+    file = _PickleParts()
+    Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]
+    if file.size_bytes > most_bytes:
         raise TooLarge
-    return buffer.getvalue()
+    return b"".join(file.parts)

@@ -419,3 +419,28 @@ def test_a_named_tuple_is_a_setting_like_any_tuple():
         Experiment(training={"optimizer": {"name": torch.optim.Adam, "betas": each}}) for each in (betas, (0.5, 0.9))
     )
     assert named.identity == plain.identity
+
+
+LARGE = torch.arange(1 << 20, dtype=torch.float32)
+
+
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        LARGE,
+        LARGE.bfloat16().view(2, -1),
+        LARGE[3:],
+        LARGE.view(1024, 1024).T,
+        LARGE.view(1024, 1024, 1, 1).to(memory_format=torch.channels_last),
+        LARGE.clone().requires_grad_(),
+        torch.nn.Parameter(LARGE),
+    ],
+    ids=["plain", "bfloat16", "slice", "transposed", "channels_last", "with_gradient", "parameter"],
+)
+def test_a_large_tensor_arrives_as_it_was_and_only_once(tensor: torch.Tensor) -> None:
+    first, second = pickle.loads(dumps([tensor, tensor]))
+    assert first is second
+    assert torch.equal(first, tensor)
+    assert (type(first), first.dtype, first.stride()) == (type(tensor), tensor.dtype, tensor.stride())
+    assert first.requires_grad == tensor.requires_grad
+    assert first.data_ptr() % 64 == 0

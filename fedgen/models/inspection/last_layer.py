@@ -13,9 +13,10 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.module_copy import deep_copy
+from fedgen.custom.weight_copies import converted_weights, runs_only_library_code
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import isolated_rng
-from fedgen.models.hub.task_modules import LanguageModel
+from fedgen.models.hub.task_modules import LanguageModel, without_wrapper
 from fedgen.models.inspection.tracing import tracing
 from fedgen.models.weightless_copies import fake_copy
 
@@ -42,11 +43,17 @@ class LastLayer:
         if not self.names and self.choose is not None:
             self.names = self.choose(module)
         if not self.names:
-            copy_with_weights = deepcopy if self.is_legacy else deep_copy
-            copy = fake_copy if self.weightless else copy_with_weights
+            copy = fake_copy if self.weightless else self._copy_with_weights
             found = _vocabulary_layer(module) or _trace_output(module, self.x, copy, self.with_autograd)
             self.names = found or made_last(module)
         return self.names
+
+    def _copy_with_weights(self, module: nn.Module) -> nn.Module:
+        """Copy a module for the trial. The copy shares the memory of the weights if no layer may write to them."""
+        shared_weights = {}
+        if runs_only_library_code(without_wrapper(module)):
+            shared_weights = converted_weights(module, module.parameters(), Tensor.detach)
+        return deepcopy(module, shared_weights) if self.is_legacy else deep_copy(module, shared_weights)
 
 
 def _vocabulary_layer(module: nn.Module) -> set[str]:

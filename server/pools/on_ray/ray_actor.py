@@ -11,7 +11,9 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+import numpy as np
 import ray
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
@@ -76,13 +78,17 @@ class RayWorker(Worker, BroadcastReceiver):
             gc.collect()  # its model is in reference cycles
         return str(ray.get_runtime_context().get_node_id())
 
-    def load(self, setup: WorkerSetup, objects: Mapping[str, bytes]) -> tuple[Loaded, ClientSplit]:
+    def load(self, setup: WorkerSetup, objects: Mapping[str, NDArray[np.uint8]]) -> tuple[Loaded, ClientSplit]:
         """Load the data for all workers of this node, which map it from the object store."""
         with RECORDER.recording():
             return divided_data(_for_this_job(setup, objects))
 
     def greet(
-        self, setup: WorkerSetup, objects: Mapping[str, bytes], shared_data: Sequence[Ref] = (), spare_cores: int = 0
+        self,
+        setup: WorkerSetup,
+        objects: Mapping[str, NDArray[np.uint8]],
+        shared_data: Sequence[Ref] = (),
+        spare_cores: int = 0,
     ) -> WorkerStartup:
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
         setup = replace(_for_this_job(setup, objects), spare_cores=spare_cores)
@@ -198,9 +204,12 @@ class RayWorker(Worker, BroadcastReceiver):
         return self._rank.leave() if self._rank else RankFailure()
 
 
-def _for_this_job(setup: WorkerSetup, objects: Mapping[str, bytes]) -> WorkerSetup:
+def _for_this_job(setup: WorkerSetup, objects: Mapping[str, NDArray[np.uint8]]) -> WorkerSetup:
     """Add the pickled objects. Keep the data of the setup's run or study, and the user's own `runtime_env`."""
-    project = replace(setup.project, objects=objects)
+    # The model is read in the object store. The other pickles are copied, as the worker keeps them for its readers.
+    model = setup.experiment.model.name
+    pickled = {reference: array.data if reference == model else array.tobytes() for reference, array in objects.items()}
+    project = replace(setup.project, objects=pickled)
     keep_data_for(project.id)
     own = ray.get_runtime_context().runtime_env.get("env_vars") or {}
     environment = {name: value for name, value in project.environment.items() if name not in own}

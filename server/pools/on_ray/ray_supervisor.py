@@ -35,6 +35,7 @@ from fedgen.server.pools.on_ray.ray_workers import (
     has_process,
     in_short,
     keep_worker,
+    put_objects,
     take_idle_worker,
     workers_per_gpu,
 )
@@ -196,9 +197,7 @@ class RaySupervisor:
             is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
             self._shares_data = is_large and setup.data is None
             self.can_ship_data = setup.data is None and can_ship(federation.data)
-        # Only the object store keeps the pickled objects, which may have the size of a model.
-        self._sent_objects = self._ray.put(setup.project.objects)
-        self._setup = replace(setup, project=replace(setup.project, objects={}))
+        self._setup, self._sent_objects = put_objects(self._ray, setup)
         for note in sending_notes(self._setup.project):
             self._note_once(note)
 

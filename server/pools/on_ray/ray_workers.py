@@ -1,4 +1,4 @@
-"""The places, progress and reuse of Ray workers, and short forms of Ray's error messages."""
+"""The places, setup, progress and reuse of Ray workers, and short forms of Ray's error messages."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from time import process_time
 from types import ModuleType
 from typing import Any
 
+import numpy as np
+
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.client_failures import train_survivors
+from fedgen.clients.worker import WorkerSetup
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory, gpu_bytes, gpu_errors, gpu_marker, gpus, peak_gpu_bytes
 from fedgen.server.formatting import format_count
@@ -322,3 +325,12 @@ def disconnect(connection: RayConnection) -> None:
         connection.leave()
     else:
         _kept.hold(connection)
+
+
+def put_objects(ray: Any, setup: WorkerSetup) -> tuple[WorkerSetup, Ref]:
+    """Move the pickled objects, which may have the size of a model, from a setup to the object store.
+
+    Return the setup without them, and their handle. They travel as arrays, because Ray copies bytes twice to pack them.
+    """
+    arrays = {reference: np.frombuffer(pickled, np.uint8) for reference, pickled in setup.project.objects.items()}
+    return replace(setup, project=replace(setup.project, objects={})), ray.put(arrays)

@@ -171,8 +171,7 @@ def _bytes_of_run(experiment: Experiment, nodes: list[Node]) -> tuple[int, int]:
     state_bytes = sum(tensor.nbytes for tensor in state.values())
     client_bytes = _client_bytes(federation, experiment.data.clients)
     on_head = PROCESS_BYTES + federation.data.dataset_bytes + STATE_COPIES * state_bytes + client_bytes
-    copies = ObjectCopies.of(federation)
-    on_head += copies.per_process + copies.size  # the head's object store has the pickle, too
+    on_head += ObjectCopies.of(federation).on_head
 
     first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
     needs = needs_of(federation, state, first_round, nodes)

@@ -1,6 +1,8 @@
 """How often a run holds the frozen base of a Hugging Face model, and that it changes no weights that it borrows."""
 
 import gc
+import pickle
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -9,13 +11,20 @@ import torch
 from language_models import CORPUS, VOCABULARY, finetuning, save_language_models, word_tokenizer
 
 import fedgen
+from fedgen.basics.amounts import human_bytes
 from fedgen.custom import objects
 from fedgen.federation import Federation
 from fedgen.machine.memory import free_heap
+from fedgen.models.inspection.last_layer import LastLayer
 from fedgen.server.memory_plan import object_copies
 from fedgen.server.memory_plan.cluster_plan import needs_of
+from fedgen.server.pools.on_ray.ray_cluster import connect
+from fedgen.server.pools.on_ray.ray_workers import put_objects
 from fedgen.server.pools.pool import Node
+from fedgen.server.pools.worker_records import setup_of
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.memory_report import plan_lines
+from fedgen.server.store.pickled_objects import dumps
 from fedgen.server.study.execution.cluster_capacity import _bytes_of_run
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
@@ -93,6 +102,47 @@ def test_the_peak_of_a_serial_run(form, has_adapters, has_test_loop, most, folde
     assert peak_growth(partial(run, model, "run")) < most * (large / "model.safetensors").stat().st_size
 
 
+def test_the_trial_for_the_head_of_a_classifier_copies_no_weights():
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    base = transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=8, **sizes))
+    model = peft.get_peft_model(base, peft.LoraConfig(r=1, task_type="SEQ_CLS"))
+    is_trained = [weight.requires_grad for weight in model.parameters()]
+    addresses = set()
+
+    def note_weight(layer, inputs):
+        if isinstance(layer, torch.nn.Linear):
+            addresses.add(layer.weight.data_ptr())
+
+    with torch.nn.modules.module.register_module_forward_pre_hook(note_weight):
+        head = LastLayer(torch.ones(2, 3, dtype=torch.int64))(model)
+    assert head == {f"base_model.model.classifier.modules_to_save.default.{name}" for name in ("weight", "bias")}
+    assert addresses
+    assert addresses <= {weight.data_ptr() for weight in model.parameters()}
+    assert [weight.requires_grad for weight in model.parameters()] == is_trained
+
+
+@pytest.mark.extra
+def test_pickling_and_unpickling_an_object_each_take_its_size_once():
+    model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(40)))
+    size = sum(weight.nbytes for weight in model.parameters())
+    pickled = dumps(model)
+    assert peak_growth(lambda: dumps(model)) < 1.3 * size
+    assert peak_growth(lambda: pickle.loads(pickled)) < 1.3 * size
+
+
+@pytest.mark.ray
+@pytest.mark.extra
+def test_only_the_object_store_copies_a_pickle_that_is_sent(tiny):
+    size = 100_000_000
+    setup = setup_of(tiny(), (), local=True)
+    setup = replace(setup, project=replace(setup.project, objects={"model": b"1" * size}))
+    connection = connect(None, 1)
+    try:
+        assert peak_growth(lambda: put_objects(connection.ray, setup)) < 1.3 * size
+    finally:
+        connection.leave()
+
+
 def frozen_addresses(module):
     return {weight.data_ptr() for weight in module.parameters() if not weight.requires_grad}
 
@@ -163,6 +213,8 @@ def test_plans_count_the_copies_of_an_object_and_a_large_one_gets_a_note(folder,
     model = load(folder / "llama")
     size = sum(weight.nbytes for weight in model.parameters())
     of_function = plan(partial(load, folder / "llama"))
-    assert (plan(model) - of_function).tolist() == [size, size, 2 * size, 0]
+    assert (plan(model) - of_function).tolist() == [size, size, 3 * size, 0]
+    on_ray = Federation(with_model(folder, model).replace(runtime={"backend": "ray"}))
+    assert f"{human_bytes(3 * size)} on the head" in plan_lines(on_ray, Deployment())[-1]
     monkeypatch.setattr(object_copies, "LARGE_OBJECT_BYTES", size - 1)
-    assert (plan(model, evaluate=evaluate) - of_function).tolist() == [2 * size, size, 3 * size, 1]
+    assert (plan(model, evaluate=evaluate) - of_function).tolist() == [2 * size, size, 4 * size, 1]

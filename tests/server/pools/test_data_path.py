@@ -12,6 +12,7 @@ from data_path_cases import (
     DELTA,
     GGEUR,
     GOSSIP,
+    MODEL,
     MOMENTUM,
     SMALL,
     TABLE,
@@ -162,6 +163,29 @@ def test_the_traffic_of_a_round_stays_within_its_limits(changes, coordinator, no
     run(experiment([*changes, quiet], checkpoint_every=3), tmp_path / "run", observers=[links])
     assert links.second_round[0] <= coordinator
     assert links.second_round[1] <= node
+
+
+@pytest.mark.parametrize(
+    ("changes", "models"),
+    [
+        # If all clients took part, the wrapper `history` would be added, with its sketches.
+        ([rule({"name": "learned_weights", "steps": 1}), {"federation": {"cohort": 0.75}}], 3),
+        ([rule("learned_weights"), {"federation": {"cohort": 0.75}}], 7),
+        ([rule("median"), {"byzantine": {"attack": "gradient_ascent", "clients": 2}}], 1 + 2),
+        ([GOSSIP, rule("median"), {"byzantine": {"attack": "gradient_ascent", "clients": 2}}], 2 * 2),
+    ],
+)
+def test_the_coordinator_receives_the_loss_gradients_as_the_reference_says(changes, models, tmp_path, monkeypatch):
+    clusters = simulate(monkeypatch)
+    received = []
+
+    class Counting(Observer):
+        def round(self, record):
+            received.append(clusters[-1].received[COORDINATOR])
+
+    quiet = {"federation": {"rounds": 3, "evaluate_every": 3}}
+    run(experiment([*changes, quiet], checkpoint_every=3), tmp_path / "run", observers=[Counting()])
+    assert (received[1] - received[0]) / MODEL == pytest.approx(models, abs=0.1)
 
 
 @pytest.mark.parametrize("engine", ["stacked", "sequential"])
