@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Annotated, ClassVar, Literal, NoReturn
@@ -11,7 +12,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, OnUpdates, Replace, Scaled, drawn_samples
-from fedgen.attacks.label_flip import check_class
+from fedgen.attacks.label_flip import ClassOrName, check_class, resolve_class_names
 from fedgen.attacks.optimized_trigger import optimized_patch
 from fedgen.attacks.triggers import Patch, Trigger, Words, WordsInPair
 from fedgen.basics.cached_property import lazy_property
@@ -71,7 +72,7 @@ class Backdoor(BaseAttack):
     """
 
     run_info: RunInfo
-    target: Annotated[int, Field(ge=0, description="target class of triggered samples")] = 0
+    target: Annotated[ClassOrName, Field(description="target class of triggered samples, by name or position")] = 0
     size: Annotated[int, Field(ge=1, description="side length of the trigger, in pixels, columns or tokens")] = 3
     corner: Annotated[
         Literal["top_left", "top_right", "bottom_left", "bottom_right"], Field(description="position of the trigger")
@@ -143,8 +144,13 @@ class Backdoor(BaseAttack):
     )
 
     def __post_init__(self) -> None:
+        resolve_class_names(self, self.label, ("target",), self.run_info.targets)
         check_class(self.label, "target", self.target, self.run_info.targets.classes)
         self.trigger  # noqa: B018 - refuses a trigger that does not fit, before the run begins
+
+    @property
+    def named_classes(self) -> Mapping[str, int]:
+        return {"target": self.target}
 
     @lazy_property
     def trigger(self) -> Trigger:

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack
 from fedgen.attacks.flipped_pairs import Relabel, ReverseLabels
+from fedgen.basics.amounts import quote_names
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import MARK_POISONED, Change
-from fedgen.contracts.targets import TargetKind
+from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.errors import SettingError
 from fedgen.registry import register
 from fedgen.settings.history import Since
+
+if TYPE_CHECKING:  # `resolve_class_names` leaves only numbers
+    ClassOrName = int
+else:
+    ClassOrName = Annotated[int, Field(ge=0)] | str
 
 
 @register("attack", "label_flip")
@@ -51,8 +57,10 @@ class LabelFlip(BaseAttack):
     """
 
     run_info: RunInfo
-    source: Annotated[int | None, Field(ge=0, description="class that is relabelled; default: all classes")] = None
-    target: Annotated[int | None, Field(ge=0, description="new label of `source`")] = None
+    source: Annotated[
+        ClassOrName | None, Field(description="class that is relabelled, by name or position; default: all classes")
+    ] = None
+    target: Annotated[ClassOrName | None, Field(description="new class of `source`")] = None
     classes: Annotated[
         int | None,
         Field(ge=2, description="with training.compute_loss: number of classes; default: found in the samples"),
@@ -64,6 +72,7 @@ class LabelFlip(BaseAttack):
     classification = Classification("simulation", free=("source", "target", "classes"))
 
     def __post_init__(self) -> None:
+        resolve_class_names(self, "label_flip", ("source", "target"), self.run_info.targets)
         if (self.source is None) != (self.target is None):
             raise SettingError(
                 f"byzantine.attack 'label_flip': source = {self.source} and target = {self.target}; give both, or "
@@ -83,6 +92,10 @@ class LabelFlip(BaseAttack):
         for name, number in (("source", self.source), ("target", self.target)):
             if classes is not None:
                 check_class("label_flip", name, number, classes)
+
+    @property
+    def named_classes(self) -> Mapping[str, int]:
+        return {} if self.source is None or self.target is None else {"source": self.source, "target": self.target}
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         change = MARK_POISONED if block.samples.are_numbers else Change(y=lambda y, _: self._flip_labels(y))
@@ -116,6 +129,20 @@ class LabelFlip(BaseAttack):
             first = 0 if targets.given is None else targets.given.first
             return (first + targets.outputs - 1 - y).where((y >= 0) & (y < targets.outputs), y)
         return y.masked_fill(y == self.source, self.target)
+
+
+def resolve_class_names(attack: BaseAttack, label: str, keys: Sequence[str], targets: Targets) -> None:
+    """Replace each name among these parameters of a new attack by its class's position. `label` names the attack."""
+    for key in keys:
+        name = getattr(attack, key)
+        if not isinstance(name, str):
+            continue
+        where = f"byzantine.attack {label!r}: {key} = {name!r}"
+        if targets.kind == "custom" or not targets.names:
+            raise SettingError(f"{where}, but these samples have no named classes; give the label's number")
+        if name not in targets.names:
+            raise SettingError(f"{where} is no class of the data; choose from {quote_names(targets.names, 100)}")
+        object.__setattr__(attack, key, targets.names.index(name))
 
 
 def check_class(attack: str, name: str, number: int | None, classes: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 
 def human_bytes(size_bytes: float) -> str:
@@ -36,6 +36,20 @@ def parse_float(text: str) -> float | None:
         return float(text)
     except ValueError:
         return None
+
+
+def abridge(items: Sequence[str], most: int = 10) -> str:
+    """Join the items with commas. Of more than `most`, only the first ones and the last two are shown.
+
+    >>> abridge([*"abc"], 4), abridge([*"abcdef"], 4)
+    ('a, b, c', 'a, b, ..., e, f')
+    """
+    return ", ".join(items if len(items) <= most else [*items[: most - 2], "...", *items[-2:]])
+
+
+def quote_names(names: Iterable[object], most: int = 10) -> str:
+    """Quote and abridge names for a message."""
+    return abridge([repr(str(name)[:60]) for name in names], most)
 
 
 def note_unused(source: str, what: str, names: Iterable[object], remedy: str = "") -> tuple[str, ...]:

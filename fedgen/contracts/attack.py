@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -97,6 +97,11 @@ class Attack:
     def gradient_samples(self) -> int:
         """For an omniscient attack that needs `AttackContext.gradients`, the number of samples of each gradient."""
         return 0
+
+    @property
+    def named_classes(self) -> Mapping[str, int]:
+        """For a targeted attack, {parameter: class index}. A run shows the names of these classes."""
+        return {}
 
     def adapted(self, model: GlobalModel) -> Attack:
         """Adapt the attack to a global model, for example by optimising its trigger.

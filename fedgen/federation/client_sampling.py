@@ -9,6 +9,8 @@ and on these arguments. `streams.words` gives integers in the same way.
 
 from __future__ import annotations
 
+from typing import cast
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -154,7 +156,7 @@ class Participants:
         return mask.index_select(0, clients)
 
     def _draw_byzantine(self, round: int) -> Tensor:
-        chosen = self._experiment.byzantine.clients
+        chosen = cast("int | list[int]", self._experiment.byzantine.clients)  # `Components` has replaced any names
         mask = torch.zeros(len(self._all_clients), dtype=torch.bool)
         attackers = chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, count=chosen)
         mask[attackers] = True

@@ -135,7 +135,8 @@ def conflicts(
         )
     named = byzantine.clients
     many = len(set(named)) if isinstance(named, list) else named
-    worst = max([*named, len(named) - 1], default=-1) if isinstance(named, list) else named - 1
+    positions = [client for client in named if isinstance(client, int)] if isinstance(named, list) else []
+    worst = max([*positions, len(named) - 1]) if isinstance(named, list) else named - 1
     if worst >= data.clients:
         yield f"byzantine.clients = {named} does not fit data.clients = {data.clients} (numbered from 0)"
     elif many == data.clients:

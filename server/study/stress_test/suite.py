@@ -106,7 +106,7 @@ class Threat:
         per_cohort: The same number if every cohort is sampled to have exactly so many, and otherwise None.
     """
 
-    clients: int | list[int]
+    clients: int | list[int | str]
     per_round: int
     per_cohort: int | None
 
