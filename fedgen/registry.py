@@ -407,7 +407,7 @@ def parameters(member: Maker) -> type[BaseModel]:
         for each_name, argument in inspect.signature(member).parameters.items():
             if argument.kind in (argument.POSITIONAL_OR_KEYWORD, argument.KEYWORD_ONLY) and each_name not in SUPPLIED:
                 default = ... if argument.default is argument.empty else argument.default
-                fields[each_name] = (Any, default)
+                fields[each_name] = (getattr(member, "parameter_types", {}).get(each_name, Any), default)
     is_open = getattr(member, "accepts_any_parameter", False)
     return model_of(getattr(member, "__name__", "Parameters"), fields, is_open)
 

@@ -57,6 +57,14 @@ class ReadingRules:
     keeps_backslashes_in_texts = FromReading(3)
     sorts_text_labels_by_value = FromReading(4)
     """Labels that are all numbers are in the order of their values. Before, 10 came before 2."""
+    simplifies_text_clients = FromReading(5)
+    """A single pair of training and test files is no client, and files of one name are named by their folders."""
+    simplifies_corpus_clients = FromReading(4)
+    simplifies_chat_clients = FromReading(3)
+    chooses_text_metric_by_loss = FromReading(5)
+    """Only a regression loss has the default metric `r_squared`. Before, all labels that are numbers had it."""
+    follows_text_class_labels = FromReading(5)
+    """In a `ClassLabel`, -1 is a missing label, and a class without samples keeps its output of the model."""
 
     # Tables
     parses_table_cells = FromReading(2)
@@ -66,6 +74,15 @@ class ReadingRules:
     keeps_backslashes_in_tables = FromReading(4)
     compares_client_files = FromReading(5)
     """The tables of clients are reduced to common columns, and identifiers that restart in each are left out."""
+    simplifies_table_clients = FromReading(6)
+    chooses_table_metric_by_loss = FromReading(6)
+    orders_table_clients = FromReading(6)
+    """Clients keep the order of a list or dictionary, and otherwise have 2 before 10. Before, it was alphabetical."""
+    needs_consecutive_answers = FromReading(6)
+    """A 7, 8 or 9 is a missing-value code only beside consecutive numbers, and the label -1 is always a class."""
+
+    # Images of the Hub
+    follows_hub_class_labels = FromReading(3)
 
     # Imported data sets
     reads_on_demand = FromReading(3)
@@ -84,6 +101,7 @@ class ReadingRules:
     """Each list of samples in a list is a client."""
     tests_on_validation_set = FromReading(5)
     """Without a test set, the validation set takes its place. Before, test samples were held out."""
+    follows_imported_class_labels = FromReading(6)
 
     # The data set `encoded`
     has_own_version = FromReading(2)
@@ -94,3 +112,5 @@ class ReadingRules:
     """Imported data sets and tables are read by their current rules."""
     encodes_random_samples_as_read = FromReading(6)
     """Before, a data set with random transforms was read again, by the rules of version 2."""
+    encodes_current_clients_and_classes = FromReading(7)
+    """Before, data sets were read by the rules of fedgen 0.8."""

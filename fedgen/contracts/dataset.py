@@ -154,6 +154,9 @@ class Dataset:
         file_order: The order of the samples in their files, if the reader has sorted them. `sha256` does not cover it.
         shuffles_evaluation: Whether held-out samples are scored in a fixed random order, as they may be sorted.
         embedding_origin: What the samples were computed from, if they are embeddings. `sha256` does not cover it.
+        orders_columns_naturally: Whether the clients that one of `columns` names have 2 before 10.
+        test_origin: Where the test samples come from, such as a file's name, unless they were held out at random.
+        label_names: The classes that a `ClassLabel` declares, in its order, also those without samples.
     """
 
     name: str
@@ -192,6 +195,9 @@ class Dataset:
     shuffles_evaluation: bool = False
     has_declared_order: bool = False
     embedding_origin: EmbeddingOrigin | None = None
+    orders_columns_naturally: bool = False
+    test_origin: str = ""
+    label_names: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):

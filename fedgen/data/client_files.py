@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -12,10 +12,16 @@ from pydantic import Field
 
 from fedgen.basics.amounts import note_unused
 from fedgen.custom import objects
+from fedgen.data.file_warnings import (
+    quote_files,
+    warn_of_held_out_names,
+    warn_of_unmatched_tests,
+    warn_of_untested_clients,
+)
 from fedgen.data.vision.image_decoding import visible
 from fedgen.errors import SettingError
 from fedgen.files.folders import expand_pattern, locate
-from fedgen.files.split_names import NamedSplits, comparable, split_of, without_split
+from fedgen.files.split_names import NamedSplits, comparable, names_within_folder, split_of, without_split
 from fedgen.settings import conditions
 from fedgen.settings.history import Historical, Since
 
@@ -58,7 +64,7 @@ class FileSplit:
     """The files of the training or the test set. `name` stands for all of them in messages.
 
     `is_literal` says that their names do not matter, as there is one file, or the setting names the clients.
-    `is_list` says that the setting gives them an order.
+    `is_list` says that the setting gives them an order, and `is_pattern` that `name` has matched them.
     """
 
     name: str
@@ -66,6 +72,7 @@ class FileSplit:
     remarks: tuple[str, ...] = ()
     is_literal: bool = True
     is_list: bool = False
+    is_pattern: bool = False
 
     @classmethod
     def find(
@@ -88,7 +95,7 @@ class FileSplit:
                 source = path if objects.is_reference(path) else locate(folder, path, key)
                 files.append(DataFile(source, f"{key}[{name!r}]", str(name)))
             return cls(key, tuple(files), is_list=isinstance(paths, list))
-        listed, remarks = paths, tuple[str, ...]()
+        listed, remarks, matches = paths, tuple[str, ...](), list[str]()
         if isinstance(paths, str):
             if matches := expand_pattern(folder, paths, key):
                 listed = [match for match in matches if not is_excluded(locate(folder, match, key))]
@@ -99,7 +106,10 @@ class FileSplit:
             else:
                 return cls(paths, (DataFile(home, str(home)),))
         files = [DataFile(path, str(path), client) for client, path in _locate_clients(folder, listed, key).items()]
-        return cls(common_name(paths), tuple(files), remarks, isinstance(paths, Mapping), isinstance(paths, list))
+        if inner := next((Path(file.source) for file in files if Path(file.source).is_dir()), None):
+            raise SettingError(f"{key}: {inner} is a folder, not a file; {_advise_pattern(inner.parent)}")
+        is_literal, is_list = isinstance(paths, Mapping), isinstance(paths, list)
+        return cls(common_name(paths), tuple(files), remarks, is_literal, is_list, is_pattern=bool(matches))
 
     @property
     def clients(self) -> list[str]:
@@ -110,9 +120,27 @@ class FileSplit:
     def paths(self) -> list[Path]:
         return [file.source for file in self.files if isinstance(file.source, Path)]
 
+    @property
+    def origin(self) -> str:
+        """The names of the files, for the summary of a run; "" if there are none."""
+        files = [Path(file.name) for file in self.files]
+        return quote_files(files) if files else ""
+
     def with_clients(self, paths: Sequence[Path], clients: Mapping[Path, str]) -> FileSplit:
         """Return a split of these files, each with its client."""
         return replace(self, files=tuple(DataFile(path, str(path), clients[path]) for path in paths), is_literal=True)
+
+    def with_renamed_clients(self, names: Mapping[str, str]) -> FileSplit:
+        """Return the split with new names for its clients. A file whose client has none belongs to no client."""
+        return replace(self, files=tuple(replace(file, client=names.get(file.client, "")) for file in self.files))
+
+
+def _advise_pattern(home: Path) -> str:
+    return f"for a folder per client, give a pattern such as {(home / '*' / '*.csv').as_posix()!r}"
+
+
+def _is_readable(path: Path, suffixes: tuple[str, ...]) -> bool:
+    return path.name.lower().removesuffix(".gz").endswith(suffixes) and not path.name.startswith("~$")
 
 
 def _list_folder(
@@ -120,14 +148,11 @@ def _list_folder(
 ) -> tuple[list[str], tuple[str, ...]]:
     """Return the files of a folder that have one of the suffixes, and a note on the others."""
     entries = [entry for entry in visible(home) if not is_excluded(entry)]
-    files = [
-        entry
-        for entry in entries
-        if entry.name.lower().removesuffix(".gz").endswith(suffixes) and not entry.name.startswith("~$")
-    ]
+    files = [entry for entry in entries if _is_readable(entry, suffixes)]
     if not files:
+        advice = f"; {_advise_pattern(home)}" if any(entry.is_dir() for entry in entries) else ""
         raise SettingError(
-            f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)})"
+            f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)}){advice}"
         )
     others = sorted({entry.name for entry in entries} - {file.name for file in files})
     return [*map(str, files)], note_unused(home.name, "files", others)
@@ -152,6 +177,7 @@ def find_splits(
     test: FileSplit | None,
     by_name: bool = True,
     is_test: Callable[[Path], bool] | None = None,
+    simplifies_clients: bool = True,
 ) -> tuple[FileSplit, FileSplit]:
     """Return the training files of the setting `key` and the test files, each with its client.
 
@@ -164,9 +190,38 @@ def find_splits(
             and the test files are those that lie among the training files.
         by_name: Whether the names of the files may make them a client's splits.
         is_test: Whether a folder or a pattern leaves a file out. Default: if it is in `test`.
+        simplifies_clients: See `ReadingRules.simplifies_text_clients`.
     """
     test_paths = {path.resolve() for path in test.paths} if test else set()
-    train = FileSplit.find(folder, paths, key, suffixes, is_test or (lambda path: path.resolve() in test_paths))
+    found = FileSplit.find(folder, paths, key, suffixes, is_test or (lambda path: path.resolve() in test_paths))
+    train, test_split = _assign_roles(found, key, test, by_name, simplifies_clients)
+    if not by_name:
+        return train, test_split
+    warnings = [*_warn_of_untested(train, test_split)]
+    if not found.is_literal:
+        warnings += warn_of_held_out_names(key, train.paths)
+    if found.is_pattern and test is None:
+        warnings += warn_of_unmatched_tests(key, found.name, found.paths, _files_beside(found.paths, suffixes))
+    return replace(train, remarks=(*train.remarks, *warnings)), test_split
+
+
+def _warn_of_untested(train: FileSplit, test: FileSplit) -> Iterator[str]:
+    if all(file.client for file in test.files):  # otherwise a file is common to all clients
+        tested = {*test.clients}
+        untested = [Path(file.name) for file in train.files if file.client not in tested]
+        yield from warn_of_untested_clients(untested, [Path(file.name) for file in test.files])
+
+
+def _files_beside(files: Sequence[Path], suffixes: tuple[str, ...]) -> list[Path]:
+    """Return the other readable files in the folders of these files."""
+    entries = {entry for home in {file.parent for file in files} if home.is_dir() for entry in visible(home)}
+    return sorted(entry for entry in entries.difference(files) if _is_readable(entry, suffixes))
+
+
+def _assign_roles(
+    train: FileSplit, key: str, test: FileSplit | None, by_name: bool, simplifies_clients: bool
+) -> tuple[FileSplit, FileSplit]:
+    """Separate the test files from the files of the setting `key`, and give each test file its client."""
     named = NamedSplits.of(train.paths) if by_name and not train.is_literal else None
     if named and named.unmatched:
         raise SettingError(
@@ -177,14 +232,32 @@ def find_splits(
         _check_no_splits(named.training, key, allowed=("train",))
         unused = [path.name for path in (*named.unused, *(named.test if test else ()))]
         remarks = note_unused(Path(train.name).name, "files", unused, f"the test set is {TEST}" if test else "")
-        train = replace(train.with_clients(named.training, named.clients), remarks=(*train.remarks, *remarks))
+        is_single_pair = simplifies_clients and len(named.training) == 1
+        clients = dict.fromkeys(named.clients, "") if is_single_pair else named.clients
+        train = replace(train.with_clients(named.training, clients), remarks=(*train.remarks, *remarks))
         if test is None:
-            return train, FileSplit(f"the test files of {train.name}").with_clients(named.test, named.clients)
+            return train, FileSplit(f"the test files of {train.name}").with_clients(named.test, clients)
     elif not train.is_literal:
         _check_no_splits(train.paths, key, allowed=("train",))
     test = test or FileSplit("the held-out samples")
     owners = _match_clients(train.clients, test.clients, by_name, train.is_list and test.is_list)
-    return train, replace(test, files=tuple(replace(file, client=owners.get(file.client, "")) for file in test.files))
+    test = test.with_renamed_clients(owners)
+    if simplifies_clients and not train.is_literal and (names := _shorten_paths(train)):
+        return train.with_renamed_clients(names), test.with_renamed_clients(names)
+    return train, test
+
+
+def _shorten_paths(split: FileSplit) -> dict[str, str]:
+    """Return new names for clients that are named by whole paths, as their stems repeat; otherwise none."""
+    stems = {path.stem for path in split.paths}
+    if len(stems) == len(split.paths):
+        return {}
+    within = names_within_folder([*map(Path, split.clients)])
+    names = {client: within[Path(client)] for client in split.clients}
+    if len(stems) == 1:  # as in north/train.csv and south/train.csv
+        names = {client: name.rpartition("/")[0] for client, name in names.items()}
+    are_distinct = all(names.values()) and len({*names.values()}) == len(names)
+    return names if are_distinct else {}
 
 
 def _match_clients(clients: Sequence[str], test_names: Sequence[str], by_name: bool, are_lists: bool) -> dict[str, str]:

@@ -55,6 +55,11 @@ class Source(ABC):
         """Return whether the settings make the targets numbers, from which the default partition and metrics follow."""
         return False
 
+    @property
+    def chooses_metric_by_loss(self) -> bool:
+        """Whether numeric targets get their default metric only under a regression loss, unlike in older runs."""
+        return True
+
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if the train/test split was made for another partition."""
         return None

@@ -80,6 +80,7 @@ class Leaf(Source):
             clients=clients,
             test_owner=owner_indices(clients, test.users),
             remarks=remarks,
+            test_origin=repr(f"{path.name}/test"),
         )
         if training.x.dtype.kind == "U":
             characters, parts = _characters(path, training, test)

@@ -16,9 +16,10 @@ from torch import Tensor
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import note_unused_arrays, read_user_arrays
-from fedgen.data.client_files import ClientPaths, client_paths, common_name
+from fedgen.data.client_files import KEY, TEST, ClientPaths, Name, client_paths, common_name
 from fedgen.data.dataset import Source
-from fedgen.data.holdout import ShareOfFile, draw_test_mask, places_of, with_test_part
+from fedgen.data.file_warnings import quote_files, warn_of_held_out_names
+from fedgen.data.holdout import Share, draw_test_mask, places_of, with_test_part
 from fedgen.data.targets import (
     ThirdReading,
     checked_class_indices,
@@ -29,7 +30,7 @@ from fedgen.data.targets import (
 )
 from fedgen.data.vision.image_decoding import LITTER, ImageInputReader, size_of, stored_images
 from fedgen.data.vision.image_files import ImageFiles
-from fedgen.data.vision.image_folders import Listing, list_images, remarks_on_images
+from fedgen.data.vision.image_folders import ImageFile, Listing, list_images, remarks_on_images
 from fedgen.errors import SettingError
 from fedgen.files.categories import note_similar_classes
 from fedgen.files.folders import files_below, locate
@@ -63,7 +64,9 @@ class OwnImages(Source):
     """
 
     path: ClientPaths = "images"
-    test: ShareOfFile = 0.2
+    test: Annotated[
+        Share | Name, Field(description="folder of test images, or the fraction that is held out if `path` has none")
+    ] = 0.2
     size: ImageSize = None
     reading: ThirdReading = 3
 
@@ -71,14 +74,33 @@ class OwnImages(Source):
         return 0 if isinstance(self.path, str) else len(self.path)
 
     def load(self, folder: Path) -> Dataset:
+        test = self._test_folder(folder)
         if not isinstance(self.path, str):
-            return replace(self._of_clients(client_paths(folder, self.path)), name=common_name(self.path))
+            return replace(self._of_clients(client_paths(folder, self.path), test), name=common_name(self.path))
         path = locate(folder, self.path, "data.dataset.path")
         if not path.is_dir():
             return self._of_arrays(path)
-        listed = list_images(path, self.reading)
-        dataset = self._of_files(path, listed)
+        listed = self._list_own(path, test)
+        dataset = self._of_files(path, listed, test)
         return replace(dataset, remarks=(*remarks_on_images(path, listed), *dataset.remarks))
+
+    def _test_folder(self, folder: Path) -> Path | None:
+        test = locate(folder, self.test, TEST) if isinstance(self.test, str) else None
+        if test is not None and not test.is_dir():
+            raise SettingError(f"{TEST}: {test} is a file; name a folder of class folders, or give a fraction")
+        return test
+
+    def _list_own(self, path: Path, test: Path | None) -> Listing:
+        """List the images of a folder in `path`. A `test` folder takes the place of its test images."""
+        listed = list_images(path, self.reading)
+        if test is None:
+            return listed
+        if path.resolve().is_relative_to(test.resolve()):
+            raise SettingError(f"{KEY}: {path} is part of {TEST}; give the test images a folder of their own")
+        if not test.resolve().is_relative_to(path.resolve()):
+            return listed[:1]
+        test_within = path / test.resolve().relative_to(path.resolve())
+        return [[image for image in listed[0] if not Path(image.file).is_relative_to(test_within)]]
 
     def _dataset(self, path: Path, images: Iterable[Tensor], labels: Parts) -> Dataset:
         classes, (y, test_y) = labels_as_read(self.reading, checked_class_indices(*labels, str(path)), *labels)
@@ -92,9 +114,10 @@ class OwnImages(Source):
 
         Return `size` if that is set, or if the images are arrays.
         """
-        paths = client_paths(folder, {"": self.path} if isinstance(self.path, str) else self.path).values()
+        paths = [*client_paths(folder, {"": self.path} if isinstance(self.path, str) else self.path).values()]
         if self.size is not None or not all(path.is_dir() for path in paths):
             return self.size
+        paths = [*paths, *filter(None, [self._test_folder(folder)])]
         listed = (image.file for path in paths for part in list_images(path, self.reading) for image in part)
         below = (str(file) for path in paths for file in files_below(path) if file.name.lower() not in LITTER)
         sizes = {*map(size_of, listed if ReadingRules(self.reading).recognises_split_folders else below)}
@@ -102,6 +125,8 @@ class OwnImages(Source):
         return (height, width) if height <= largest[0] and width <= largest[1] else largest
 
     def _of_arrays(self, path: Path) -> Dataset:
+        if isinstance(self.test, str):
+            raise SettingError(f"{TEST} names a folder, and {path} has arrays; add x_test and y_test to that file")
         arrays = read_user_arrays(path, ("x_train", "y_train"), ("x_test", "y_test", "client_train"))
         arrays = with_test_part(arrays, self.test, arrays["y_train"], str(path), self.reading)
         images = arrays["x_train"], arrays["x_test"]
@@ -118,15 +143,16 @@ class OwnImages(Source):
             client=client,
             clients=clients,
             places=places_of(arrays),
+            test_origin=f"x_test in {path.name!r}",
             test_owner=owner_indices(clients, arrays.get("client_test")),
             remarks=remarks,
         )
 
-    def _of_clients(self, paths: Mapping[str, Path]) -> Dataset:
+    def _of_clients(self, paths: Mapping[str, Path], test: Path | None) -> Dataset:
         """Join one folder for each client. If they have splits, each client has a test set of its own."""
         if file := next((path for path in paths.values() if not path.is_dir()), None):
             raise SettingError(f"data.dataset.path: {file} is a file; give each client a folder of class folders")
-        listings = {path: list_images(path, self.reading) for path in paths.values()}
+        listings = {path: self._list_own(path, test) for path in paths.values()}
         if len(listings) < len(paths):
             raise SettingError("data.dataset.path lists a folder twice; give each client its own")
         if len({*map(len, listings.values())}) > 1:
@@ -135,8 +161,10 @@ class OwnImages(Source):
         splits = [*zip(*listings.values(), strict=True)]
         listed = [[image for own in split for image in own] for split in splits]
         owners = [torch.repeat_interleave(torch.tensor([*map(len, split)])) for split in splits]
-        dataset = self._of_files(Path(os.path.commonpath([*listings])), listed, owners[0].numpy())
+        dataset = self._of_files(Path(os.path.commonpath([*listings])), listed, test, owners[0].numpy())
         remarks = [remark for path, listing in listings.items() for remark in remarks_on_images(path, listing)]
+        if isinstance(self.path, list):
+            remarks += warn_of_held_out_names(KEY, [*listings])
         return replace(
             dataset,
             client=owners[0] if dataset.places is None else owners[0][dataset.places.numbers],
@@ -146,20 +174,26 @@ class OwnImages(Source):
             remarks=(*remarks, *dataset.remarks),
         )
 
-    def _of_files(self, path: Path, listed: Listing, *groups: Array) -> Dataset:
+    def _of_files(self, path: Path, listed: Listing, test_folder: Path | None, *groups: Array) -> Dataset:
         """Read the listed images. Each value of the groups[s], such as their clients, keeps one for training."""
+        remarks: tuple[str, ...] = ()
+        if test_folder is not None:
+            listed = [listed[0], list_images(test_folder, self.reading)[-1]]
+            remarks = remarks_on_images(test_folder, [[], listed[1]])
         parts = len(listed) > 1
         image_files = [image_file for part in listed for image_file in part]
         reader = ImageFiles([image_file.file for image_file in image_files], self.size, self.reading)
         images = reader.scan_all(path)
         labels, domains = (np.array([image_file[place] for image_file in image_files]) for place in (1, 0))
         kinds = np.array([f"{image_file.domain}/{image_file.label}" for image_file in image_files])
-        test = (
-            np.arange(len(labels)) >= len(listed[0]) if parts else draw_test_mask(self.test, kinds, str(path), groups)
-        )
+        if parts:
+            test = np.arange(len(labels)) >= len(listed[0])
+        else:
+            test = draw_test_mask(float(self.test), kinds, str(path), groups)
         samples = (samples_of(images, torch.from_numpy(np.flatnonzero(part)), reader.content) for part in (~test, test))
         dataset = self._dataset(path, samples, (labels[~test], labels[test]))
-        dataset = replace(dataset, remarks=(*dataset.remarks, *note_similar_classes(dataset.classes)))
+        remarks += (*dataset.remarks, *note_similar_classes(dataset.classes))
+        dataset = replace(dataset, remarks=remarks, test_origin=_name_test_folders(listed[1]) if parts else "")
         places = None if parts else Places(np.flatnonzero(~test), len(test))
         if not any(domains):
             return replace(dataset, places=places)
@@ -167,6 +201,13 @@ class OwnImages(Source):
         of_training, of_test = (torch.from_numpy(domain[part]) for part in (~test, test))
         known = tuple(map(str, names))
         return replace(dataset, places=places, domain=of_training, test_domain=of_test, domains=known)
+
+
+def _name_test_folders(images: Iterable[ImageFile]) -> str:
+    """Name the folders that hold the class folders of these images, or that lie in class folders."""
+    leaves = {(os.path.dirname(image.file), image.label) for image in images}
+    folders = {Path(leaf).parent if Path(leaf).name == label else Path(leaf) for leaf, label in leaves}
+    return quote_files(sorted(folders))
 
 
 def _match_dtypes(training: Array, test: Array) -> tuple[Array, Array]:

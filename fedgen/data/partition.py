@@ -16,7 +16,7 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
-from fedgen.files.categories import encode_names
+from fedgen.files.categories import encode_names, rank_naturally
 from fedgen.files.table import number
 from fedgen.old_names import with_old_members
 from fedgen.registry import register
@@ -209,6 +209,7 @@ class Natural(Partition):
         client: Labels | None = None,
         domain: Labels | None = None,
         columns: Mapping[str, Array] | None = None,
+        orders_naturally: bool = False,
     ) -> Shards:
         offered = {**(columns or {}), **({} if domain is None else {"domain": domain})}
         if client is not None:
@@ -222,7 +223,7 @@ class Natural(Partition):
             raise SettingError(
                 f"data.partition 'natural' needs a data set that names the client of each sample ({self.by}){known}"
             )
-        owners, owner = np.unique(offered[self.by], return_inverse=True)
+        owners, owner = _index_owners(offered[self.by], orders_naturally)
         if clients == 1:  # the centralised baseline
             return [np.arange(len(owner))]
         if len(owners) != clients:
@@ -239,12 +240,21 @@ class Natural(Partition):
             return Ownership(owner, self._fill_names(dataset.domains[domain] for domain in domains))
         if self.by not in dataset.columns:
             return None  # `split` says what there is
-        names, owner = np.unique(dataset.columns[self.by], return_inverse=True)
+        names, owner = _index_owners(dataset.columns[self.by], dataset.orders_columns_naturally)
         return Ownership(owner, self._fill_names(map(str, names)))
 
     def _fill_names(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return the names, with a placeholder for the client whose cells are empty."""
         return tuple(name or f"no {self.by}" for name in names)
+
+
+def _index_owners(column: Array, orders_naturally: bool) -> tuple[Array, Array]:
+    """Return the sorted values of a column [s], and the index of each cell among them."""
+    names, indices = np.unique(column, return_inverse=True)
+    if not orders_naturally or names.dtype.kind != "U":
+        return names, indices
+    ranks = rank_naturally(names.tolist())
+    return names[ranks.argsort()], ranks[indices]
 
 
 @register("partition", "few")

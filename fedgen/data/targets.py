@@ -284,7 +284,14 @@ ThirdReading: TypeAlias = Annotated[
     Field(description="version of the rules for reading samples; 1 and 2 reproduce older runs"),
     Historical(),
 ]
-"""The type of `reading` for a corpus, which keeps backslashes from version 3 on, and images, with more splits."""
+"""The type of `reading` for images, which recognise more splits from version 3 on."""
+
+LaterReading: TypeAlias = Annotated[
+    Literal[2, 3],
+    Field(description="version of the rules for reading samples; 2 reproduces older runs"),
+    Historical(),
+]
+"""The type of `reading` for data sets that had no such parameter before version 3."""
 
 FirstReading: TypeAlias = Annotated[
     Literal[0, 1, 2],

@@ -104,7 +104,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
     dataset = standardise_data(experiment, dataset)
     loaded = Loaded.of(dataset)
     if _CACHE is not None:
-        depends_on_module = input_trial is not None and input_trial.was_tried
+        depends_on_module = bool(dataset.label_names) or (input_trial is not None and input_trial.was_tried)
         _CACHE[key_with_module if depends_on_module else key_without_module] = loaded
     return loaded
 
@@ -129,7 +129,7 @@ def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
 def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple[str, str]:
     """Return two cache keys: the settings that determine a loaded data set, without and with the user's module.
 
-    The module matters only if the reader has tried it on the samples, which is known after loading.
+    The module matters only if it was tried on the samples or matched with their classes, which is known after loading.
     """
     data = experiment.data
     settings: dict[str, object] = {
@@ -149,8 +149,6 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     if names_custom_code(data.dataset.name):
         settings["target_types"] = str(target_types_of_measures(experiment))  # they decide on ambiguous targets
     key = json.dumps(settings)
-    if input_trial is None:
-        return key, key
-    key_without_module = key + input_trial.cache_key
+    key_without_module = key if input_trial is None else key + input_trial.cache_key
     key_with_module = key_without_module + json.dumps([experiment.model.name, experiment.model.params])
     return key_without_module, key_with_module

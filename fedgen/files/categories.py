@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from decimal import Decimal
 
 import numpy as np
@@ -120,6 +120,20 @@ def encode_names(column: Array, first: int | None = None) -> tuple[tuple[str, ..
     column = unify_spellings(column, first) if column.dtype.kind == "U" else column
     names, places = np.unique(column, return_inverse=True)
     return tuple(map(str, names)), places.astype(np.int64).reshape(-1)
+
+
+def natural_order(name: str) -> tuple[list[int | str], str]:
+    """Return a key by which client_2 precedes client_10."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)], name
+
+
+def rank_naturally(names: Sequence[str]) -> Array:
+    """Return the position int64[n] of each name in the `natural_order`.
+
+    >>> rank_naturally(["site 1", "site 10", "site 2"]).tolist()
+    [0, 2, 1]
+    """
+    return np.argsort(sorted(range(len(names)), key=lambda index: natural_order(names[index])))
 
 
 def encode_classes(training: Array, test: Array) -> tuple[tuple[str, ...], tuple[Array, Array]]:

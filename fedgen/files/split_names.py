@@ -74,7 +74,7 @@ class NamedSplits:
         >>> [*splits.clients.values()], [file.name for file in splits.test]
         (['north', 'north', 'west'], ['north_val.csv'])
         """
-        names = _names_within_folder(files)
+        names = names_within_folder(files)
         training_files: defaultdict[tuple[str, ...], dict[Path, str]] = defaultdict(dict)
         for file, name in names.items():
             for client in (name, *without_split(name, "train")):
@@ -109,7 +109,7 @@ class NamedSplits:
         return cls(clients, test, unused, unmatched)
 
 
-def _names_within_folder(files: Sequence[Path]) -> dict[Path, str]:
+def names_within_folder(files: Sequence[Path]) -> dict[Path, str]:
     """Return the path of each file below the folder that holds them all, without its suffixes."""
     paths = {file: Path(os.path.abspath(str(file).removesuffix(".gz"))) for file in files}
     home = os.path.commonpath([path.parent for path in paths.values()])

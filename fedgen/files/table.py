@@ -81,6 +81,7 @@ class CellTable:
         typed: Columns that were stored as floats, so that their points say nothing about the others' decimal mark.
         marked: Whether the file needs a byte order mark to be recognised as UTF-8.
         no_answers: {column: missing-value codes}.
+        kept_codes: {column: numbers that look like missing-value codes, but are not taken for such}.
         warnings: One sentence for each column that may be misread, the worst first.
         file_rows: The number of rows from each client's file, directly after these were joined.
     """
@@ -99,6 +100,7 @@ class CellTable:
     typed: frozenset[str] = frozenset()
     marked: bool = False
     no_answers: Mapping[str, Collection[str]] = field(default_factory=dict)
+    kept_codes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
     file_rows: tuple[int, ...] = ()
     _distinct: dict[str, tuple[Sequence[str], Set[str]]] = field(default_factory=dict, repr=False, compare=False)
@@ -175,8 +177,7 @@ def matching_name(name: str, known: Iterable[str]) -> str:
 
 def concat_tables(first: CellTable, second: CellTable, needed: Sequence[str]) -> CellTable:
     """Concatenate two tables. The second must have the `needed` columns, and others are filled with empty cells."""
-    columns = {matching_name(name, first.columns): cells for name, cells in second.columns.items()}
-    second = replace(second, columns=columns)
+    second = second.named_like(first.columns)
     if lacking := [name for name in needed if name not in second.columns]:
         raise SettingError(
             f"{second.places[0][0]} has no column {lacking[0]!r}, which {first.places[0][0]} has; give both the same "

@@ -170,7 +170,7 @@ OF_SIMULATIONS: Mapping[str, PolicyRow] = {
     **_part("dataset", "app", "", SIMULATION),
     # The embeddings of banking77 have equal lengths, so its factor is a constant.
     **_parts("dataset", "cifar10 digits fashion_mnist mnist usps", SIMULATION, banking77="norm",
-             hub="revision config input label client domain train test size",
+             hub="revision config input label client domain train test size reading",
              images="path test size reading", leaf="path reading", sequences="path padding test reading"),
     **_part("dataset", "adult", "", SIMULATION, schema=SCHEMA),
     **_part("dataset", "table", "path label kind test client categorical ignore missing header empty keep decimal same "
@@ -182,8 +182,8 @@ OF_SIMULATIONS: Mapping[str, PolicyRow] = {
             norm=NORM, encoder=PolicyRow(kind="encoder", guarantee=UNFITTED)),
     **_part("dataset", "text", f"{TEXTS} text label kind reading", SIMULATION, encoder=PolicyRow(kind="text_encoder"),
             norm=NORM),
-    **_part("dataset", "chat", f"{TEXTS} length prompt completion messages max_new_tokens answer_pattern legacy",
-            SIMULATION, tokenizer=TOKENIZER),
+    **_part("dataset", "chat", f"{TEXTS} length prompt completion messages max_new_tokens answer_pattern legacy "
+            "reading", SIMULATION, tokenizer=TOKENIZER),
     **_part("dataset", "corpus", f"{TEXTS} length text reading", SIMULATION, tokenizer=TOKENIZER),
     **_part("dataset", "tokenised", f"{TEXTS} length text label kind reading text_pair", SIMULATION,
             tokenizer=TOKENIZER),

@@ -190,6 +190,11 @@ def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
         for change in setting.history.changed_defaults:
             if setting.equals(change.before) and change.where(stored):
                 names.add(setting.name_of(change))
+        if setting.key == "reading" and setting.history.changed_defaults:
+            # A study with an even earlier reading has continued with the last default before the current one.
+            latest = setting.history.changed_defaults[-1]
+            if (setting.value or 0) < latest.before and latest.where(stored):  # type: ignore[operator]
+                names.add(setting.name_of(latest))
     return names - set(recorded)
 
 

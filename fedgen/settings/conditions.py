@@ -76,6 +76,10 @@ def has_custom_model(tables: Tables) -> bool:
     return _is_custom(tables, "model")
 
 
+def may_bring_outputs(tables: Tables) -> bool:
+    return has_custom_model(tables) or has_pretrained_model(tables)
+
+
 def may_have_object_defaults(tables: Tables) -> bool:
     """Return whether the result would depend on `model.legacy_object` if the model were one of transformers."""
     reads_texts = get(tables, "data.dataset.name") in TOKENISED
@@ -109,6 +113,12 @@ def dataset_before_encoding(tables: Tables) -> Tables:
     if get(dataset, "name") == "encoded":
         dataset = get(dataset, "dataset", "mnist")
     return dataset if isinstance(dataset, Mapping) else {"name": dataset}
+
+
+def encodes_own_data(tables: Tables) -> bool:
+    """Return whether the encoded data set is one of the user's tables, texts or Python data, or from the Hub."""
+    name = str(dataset_before_encoding(tables).get("name"))
+    return name in ("table", "text", "hub", *TOKENISED) or ":" in name or is_pretrained(name)
 
 
 def is_part_of_banking77(train: object) -> bool:

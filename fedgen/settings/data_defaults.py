@@ -76,28 +76,32 @@ def _with_regression_defaults(tables: Mapping[str, object]) -> Table:
     lacks_partition = isinstance(data, Mapping) and "partition" not in data
     lacks_metrics = isinstance(model, Mapping) and "metrics" not in model
     filled = dict(tables)
-    if not (lacks_partition or lacks_metrics) or not _has_numeric_labels(tables):
+    source = _source_of_numbers(tables) if lacks_partition or lacks_metrics else None
+    if source is None:
         return filled
     if isinstance(data, Mapping):
         has_owners = Choice.model_validate(data["dataset"]).params.get("client")
         filled["data"] = {"partition": "natural" if has_owners else "iid", **data}
     if isinstance(model, Mapping) and not _value(tables, "training", "compute_loss"):
-        filled["model"] = {"metrics": ("r_squared",), **model}
+        # Under another loss, such as Poisson's, the outputs need not be the predictions.
+        scores_outputs = _has_regression_loss(tables) and not _value(tables, "training", "evaluate")
+        metrics = ("r_squared",) if scores_outputs or not source.chooses_metric_by_loss else ()
+        filled["model"] = {"metrics": metrics, **model}
     return filled
 
 
-def _has_numeric_labels(tables: Mapping[str, object]) -> bool:
-    """Return whether the data set is one of tables or texts whose labels are read as numbers."""
+def _source_of_numbers(tables: Mapping[str, object]) -> Any:
+    """Return the reader of tables or texts whose labels are read as numbers; None for any other data set."""
     dataset = _value(tables, "data", "dataset")
     name = name_of(dataset)
     if not isinstance(name, str) or name not in (*WITH_KIND, "encoded"):
-        return False
+        return None
     with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
         source = _build_source(dataset)
         if _has_regression_loss(tables):
             source = source.for_regression()
-        return bool(source.has_numeric_targets(_data_folder(tables)))
-    return False
+        return source if source.has_numeric_targets(_data_folder(tables)) else None
+    return None
 
 
 def _has_regression_loss(tables: Mapping[str, object]) -> bool:

@@ -246,19 +246,18 @@ def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Co
             if component.get("name") in names_with_parameter and parameter not in component:
                 value = by_data.get(data[index], 1) if parameter == "reading" else LATER[path][0]
                 completed[index] = put(completed[index], path, value)
-    return _with_one_text_reading(completed, data)
+    return _with_one_reading(completed, data)
 
 
-def _with_one_text_reading(configs: Sequence[Config], data: Sequence[str]) -> list[Config]:
-    """Give runs on the same labelled texts their latest `reading`, which affects nothing but the samples."""
-    readings = [
-        get(config, READING) if get(config, "data.dataset.name") in ("text", "tokenised") else None
-        for config in configs
-    ]
-    latest = dict(sorted((sha256, reading) for sha256, reading in zip(data, readings, strict=True) if reading))
+def _with_one_reading(configs: Sequence[Config], data: Sequence[str]) -> list[Config]:
+    """Give runs on the same samples their latest `reading`. From 2 on, it affects nothing but the samples."""
+    sources = [(get(config, "data.dataset.name"), sha256) for config, sha256 in zip(configs, data, strict=True)]
+    readings = [get(config, READING) for config in configs]
+    comparable = {index: reading for index, reading in enumerate(readings) if isinstance(reading, int) and reading >= 2}
+    latest = {sources[index]: comparable[index] for index in sorted(comparable, key=comparable.__getitem__)}
     return [
-        put(config, READING, latest[sha256]) if reading else config
-        for config, sha256, reading in zip(configs, data, readings, strict=True)
+        put(config, READING, latest[sources[index]]) if index in comparable else config
+        for index, config in enumerate(configs)
     ]
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
+from fedgen.files.categories import natural_order
 from fedgen.files.folders import data_folder, expand_pattern, locate
 from fedgen.files.keys import get
 from fedgen.files.split_names import NamedSplits
@@ -259,6 +260,38 @@ def _trains_on_test_files(run: StoredRun) -> bool:
         paths = [f"{owner}.csv" for owner in owners] or _list_files(folder, paths, test)
     splits = NamedSplits.of([*map(Path, paths)]) if paths else None
     return bool(splits and (splits.test or splits.unmatched))
+
+
+def _scores_raw_outputs(run: StoredRun) -> bool:
+    has_r_squared = "r_squared" in map(name_of, get(run.config, "model.metrics", ()))
+    loss = str(name_of(get(run.config, "model.loss")))
+    has_link = bool(re.search("NLLLoss|nll_loss|WithLogits|with_logits", loss))  # such as Poisson's logarithm
+    return has_r_squared and has_link and dataset_before_encoding(run.config).get("name") in WITH_KIND
+
+
+RAW_R_SQUARED = Correction(
+    "raw_r_squared",
+    "the metric r_squared scored the model's outputs, which under its loss are no predictions",
+    _scores_raw_outputs,
+    is_kept=True,
+)
+
+
+def _names_misordered_clients(run: StoredRun) -> bool:
+    """Return whether attackers were named by their numbers, which a new run gives to other clients of the table."""
+    dataset = dataset_before_encoding(run.config)
+    if dataset.get("name") != "table" or not isinstance(get(run.config, "byzantine.clients"), list):
+        return False
+    owners, paths = run.contents(PARTITION).get("owners", []), dataset.get("path")
+    if isinstance(paths, list | dict):
+        listed = [*paths] if isinstance(paths, dict) else [Path(path).stem for path in paths]
+        return {*listed} == {*owners} and listed != owners
+    return bool(owners != sorted(owners, key=natural_order))
+
+
+def _has_class_of_missing_labels(run: StoredRun) -> bool:
+    targets = run.contents(PREPARATION).get("targets", {})
+    return "has_declared_order" in targets and "-1" in targets.get("names", ())
 
 
 def _list_files(folder: Path, path: str, test: object) -> list[str]:
@@ -513,6 +546,19 @@ CORRECTIONS: tuple[Correction, ...] = (
         "pair_trigger",
         "the backdoor's trigger on sentence pairs was a patch behind the padding, which no text has",
         _had_patch_on_pairs,
+    ),
+    RAW_R_SQUARED,
+    Correction(
+        "table_client_order",
+        "the clients of a table were numbered in alphabetical order, with 10 before 2",
+        _names_misordered_clients,
+        is_kept=True,
+    ),
+    Correction(
+        "missing_class_label",
+        "the label -1 was a class, although a ClassLabel uses it for a missing one",
+        _has_class_of_missing_labels,
+        is_kept=True,
     ),
 )
 """All corrections, oldest first."""

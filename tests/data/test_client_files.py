@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from torch import nn
 
 import fedgen
 from fedgen import Experiment, SettingError
+from fedgen.basics.notes import Topic, topic_of
 from fedgen.data.language.texts import Tokenizer
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
@@ -135,10 +137,84 @@ LAYOUTS = {
     ),
     "written test": ([*PAIRS, "other"], {"test": "data/other.csv"}, dict.fromkeys(PAIRED), ["other"]),
     "lone val": (["train_a", "test_a", "val_verde"], {}, {"train_a": "test_a", "val_verde": None}, []),
-    "val as a name": (["train_val_verde", "test_val_verde"], {}, {"train_val_verde": "test_val_verde"}, []),
+    "val as a name": (
+        ["train_val_verde", "test_val_verde", "train_a", "test_a"],
+        {},
+        {"train_val_verde": "test_val_verde", "train_a": "test_a"},
+        [],
+    ),
     "no splits": (["test_lab", "contest", "val_verde"], {}, dict.fromkeys(["test_lab", "contest", "val_verde"]), None),
     "only training": (["a_train", "b_train"], {}, {"a_train": None, "b_train": None}, None),
+    "common test file": (["a", "b", "test_global"], {}, dict.fromkeys(["a", "b", "test_global"]), None),
+    "common file as test": (
+        ["a", "b", "test_all"],
+        {"test": "data/test_all.csv"},
+        {"a": None, "b": None},
+        ["test_all"],
+    ),
+    "shared word": (["lab_test_a", "lab_test_b"], {}, {"lab_test_a": None, "lab_test_b": None}, None),
+    "two patterns of folders": (
+        ["a/train", "a/test", "b/train", "b/test"],
+        {"files": "data/*/train.csv", "test": "data/*/test.csv"},
+        {"a/train": "a/test", "b/train": "b/test"},
+        [],
+    ),
+    "pattern of some clients": (
+        [*PAIRS, "train_west", "test_west"],
+        {"files": "data/*th.csv"},
+        PAIRED,
+        [],
+    ),
 }
+
+# The layouts that get warnings, and the file that each warning names. All others get none.
+WARNED = {
+    "two dictionaries": ["a.csv"],
+    "no spaces": ["testé.csv"],
+    "unmarked training": ["b.csv"],
+    "some tests": ["train_south.csv"],
+    "folders of splits": ["train/b.csv"],
+    "lone val": ["val_verde.csv", "val_verde.csv"],
+    "no splits": ["'test_lab.csv', 'val_verde.csv'"],
+    "common test file": ["test_global.csv"],
+}
+
+
+def split_warnings(data):
+    return [remark for remark in data.remarks if topic_of(remark) == Topic.SPLIT]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_only_doubtful_layouts_get_a_warning(experiment, write, layout):
+    names, keys, *_ = LAYOUTS[layout]
+    write(names)
+    warnings = split_warnings(fedgen.load_data(experiment(**keys)))
+    for warning, file in zip(warnings, WARNED.get(layout, []), strict=True):
+        assert (file in warning, "data.dataset.test" in warning) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("names", "pattern", "left_out"),
+    [
+        (PAIRS, "data/train_*", "'test_north.csv', 'test_south.csv'"),
+        (["a/train", "a/test", "b/train", "b/val"], "data/*/train.csv", "'a/test.csv', 'b/val.csv'"),
+        (["site_1", "site_2", "test"], "data/site_*", "'test.csv'"),
+    ],
+)
+def test_a_pattern_warns_of_the_test_files_beside_its_own(experiment, write, names, pattern, left_out):
+    write(names)
+    (warning,) = split_warnings(fedgen.load_data(experiment(pattern)))
+    assert left_out in warning
+    assert not split_warnings(fedgen.load_data(experiment(pattern, test=0.2)))
+
+
+def test_a_folder_per_client_is_read_by_the_pattern_that_its_refusal_gives(experiment, write):
+    write(["north/train", "south/train"])
+    for files in ("data", ["data/north", "data/south"]):
+        with pytest.raises(SettingError, match=r"pattern such as '(.*)'") as refusal:
+            fedgen.load_data(experiment(files))
+        pattern = re.findall(r"pattern such as '(.*?)'", str(refusal.value))[0]
+        assert fedgen.load_data(experiment(pattern)).clients == ("north", "south")
 
 
 @pytest.mark.parametrize(("names", "keys", "clients", "shared_tests"), LAYOUTS.values(), ids=LAYOUTS)
@@ -177,11 +253,63 @@ def test_an_unmatched_test_file_is_refused(experiment, write, names, refused):
         fedgen.load_data(experiment())
 
 
-def test_a_plain_training_and_test_file_are_one_data_set(experiment, write):
-    write(names := ["train", "test", "validation"])
+@pytest.mark.parametrize("prefix", ["", "heart_"])
+def test_a_single_pair_is_one_data_set(experiment, write, prefix):
+    write(names := [f"{prefix}{split}" for split in ("train", "test", "validation")])
     data = fedgen.load_data(experiment())
-    assert (files_of(data.x, names), files_of(data.test_x, names), data.clients) == ({"train"}, {"test"}, ())
-    assert "unused files: 'validation.csv'" in " ".join(data.remarks)
+    assert (files_of(data.x, names), files_of(data.test_x, names), data.clients) == ({names[0]}, {names[1]}, ())
+    assert f"unused files: '{prefix}validation.csv'" in " ".join(data.remarks)
+    assert not split_warnings(data)
+
+
+NUMBERED = ["site_10", "site_2", "site_1"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "clients"),
+    [
+        ({"path": "data"}, ["site_1", "site_2", "site_10"]),
+        ({"path": "data/site_*"}, ["site_1", "site_2", "site_10"]),
+        ({"path": [f"data/{name}.csv" for name in NUMBERED]}, NUMBERED),
+        ({"path": {name: f"data/{name}.csv" for name in NUMBERED}}, NUMBERED),
+        ({"path": "data", "reading": 5}, ["site_1", "site_10", "site_2"]),
+    ],
+)
+def test_the_order_of_a_tables_clients(write, tmp_path, keys, clients):
+    write(NUMBERED)
+    dataset = {"name": "table", "label": "category", **keys}
+    federation = Federation(
+        Experiment(data={"dataset": dataset, "standardise": False}, runtime={"data_dir": str(tmp_path)})
+    )
+    data = federation.dataset
+    assert [*federation.owners] == clients
+    assert [files_of(data.x[shard], NUMBERED) for shard in federation.shards] == [{name} for name in clients]
+    assert [files_of(data.test_x[tests], NUMBERED) for tests in federation.client_tests] == [{name} for name in clients]
+
+
+@pytest.mark.parametrize(("keys", "by"), [({"client": "ward"}, "client"), ({"ignore": ["ward"]}, "ward")])
+@pytest.mark.parametrize(("reading", "order"), [(6, [1, 2, 10]), (5, [1, 10, 2])])
+def test_the_clients_of_a_column_have_2_before_10(tmp_path, keys, by, reading, order):
+    rows = [f"{ward},{ward + row / 100},{row % 2}" for ward in (10, 1, 2) for row in range(ROWS)]
+    (tmp_path / "all.csv").write_text("\n".join(["ward,level,group", *rows]))
+    dataset = {"name": "table", "path": "all.csv", "reading": reading, **keys}
+    data = {"dataset": dataset, "clients": 3, "partition": {"name": "natural", "by": by}, "standardise": False}
+    federation = Federation(Experiment(data=data, runtime={"data_dir": str(tmp_path)}))
+    assert federation.owners == tuple(map(str, order))
+    assert [federation.dataset.x[shard, 0].long().unique().item() for shard in federation.shards] == order
+
+
+@pytest.mark.parametrize(
+    ("cell", "test_cell", "refusal"), [("{} kg", "{} lb", "one unit"), ("2024-03-{}",) * 2 + ("",)]
+)
+def test_a_header_in_capitals_keeps_its_units(tmp_path, cell, test_cell, refusal):
+    for name, header, form in (("train", "entry,group", cell), ("test", "ENTRY,GROUP", test_cell)):
+        rows = [f"{form.format(10 + row % 7)},{row % 2}" for row in range(30)]
+        (tmp_path / f"{name}.csv").write_text("\n".join([header, *rows]))
+    created = Experiment(data={"dataset": {"name": "table", "path": str(tmp_path)}})
+    with pytest.raises(SettingError, match=refusal) if refusal else nullcontext():
+        data = fedgen.load_data(created)
+        assert torch.equal(data.x, data.test_x)
 
 
 def test_a_written_fraction_leaves_test_files_out(experiment, write):
@@ -202,27 +330,38 @@ def own_loss_named_like_torch():
     return mse_loss
 
 
-# The loss, the written kind, and the kind that results.
+# The loss, the written kind, and the kind and the metrics that result.
 TARGETS = [
-    ("cross_entropy", "auto", "classes"),
-    ("mean_squared_error", "auto", "numbers"),
-    ({"name": "torch.nn:HuberLoss", "delta": 2.0}, "auto", "numbers"),
-    (nn.MSELoss(), "auto", "numbers"),
-    (nn.SmoothL1Loss, "auto", "numbers"),
-    (nn.functional.l1_loss, "auto", "numbers"),
-    ("mean_squared_error", "classes", "classes"),
-    (own_loss, "auto", "classes"),
-    (own_loss_named_like_torch(), "auto", "classes"),
-    (own_loss, "numbers", "numbers"),
+    ("cross_entropy", "auto", "classes", ["accuracy"]),
+    ("mean_squared_error", "auto", "numbers", ["r_squared"]),
+    ({"name": "torch.nn:HuberLoss", "delta": 2.0}, "auto", "numbers", ["r_squared"]),
+    (nn.MSELoss(), "auto", "numbers", ["r_squared"]),
+    (nn.SmoothL1Loss, "auto", "numbers", ["r_squared"]),
+    (nn.functional.l1_loss, "auto", "numbers", ["r_squared"]),
+    ("mean_squared_error", "classes", "classes", ["accuracy"]),
+    (own_loss, "auto", "classes", ["accuracy"]),
+    (own_loss_named_like_torch(), "auto", "classes", ["accuracy"]),
+    (own_loss, "numbers", "numbers", []),
+    (nn.PoissonNLLLoss(), "numbers", "numbers", []),
+    (nn.BCEWithLogitsLoss(), "numbers", "numbers", []),
 ]
 
 
-@pytest.mark.parametrize(("loss", "written", "kind"), TARGETS)
-def test_the_labels_and_the_defaults_follow_the_loss(experiment, write, loss, written, kind):
+def own_evaluation(model, loader, context):
+    return {"samples": sum(len(y) for _, y in loader)}
+
+
+def test_a_regression_with_its_own_evaluation_has_no_default_metric(experiment, write):
+    write(["all"])
+    assert experiment("data/all.csv", {"loss": "huber"}, training={"evaluate": own_evaluation}).model.metric_names == []
+
+
+@pytest.mark.parametrize(("loss", "written", "kind", "metrics"), TARGETS)
+def test_the_labels_and_the_defaults_follow_the_loss(experiment, write, loss, written, kind, metrics):
     write(["all"])
     created = experiment("data/all.csv", {"loss": loss}, kind=written)
     found = fedgen.load_data(created).y.unique().tolist(), created.data.partition.name, created.model.metric_names
-    assert found == ((DAYS, "iid", ["r_squared"]) if kind == "numbers" else ([0, 1, 2], "dirichlet", ["accuracy"]))
+    assert found == ((DAYS, "iid", metrics) if kind == "numbers" else ([0, 1, 2], "dirichlet", metrics))
 
 
 @pytest.mark.parametrize(
@@ -306,7 +445,7 @@ def test_a_schema_gives_the_kind_and_takes_test_files(write, tmp_path):
     created = Experiment(data={"dataset": dataset}, **keys)
     data = fedgen.load_data(created)
     assert (data.clients, data.test_owner.bincount().tolist()) == (("north", "south"), [ROWS, ROWS])
-    assert (data.y.unique().tolist(), created.model.metric_names) == (DAYS, ["r_squared"])
+    assert (data.y.unique().tolist(), created.model.metric_names) == (DAYS, [])
 
 
 def test_an_encoded_table_has_the_labels_of_its_loss(write, tmp_path):
@@ -317,14 +456,44 @@ def test_an_encoded_table_has_the_labels_of_its_loss(write, tmp_path):
     assert (fedgen.load_data(created).y.unique().tolist(), created.model.metric_names) == (DAYS, ["r_squared"])
 
 
-def make_earlier(folder: Path):
-    """Remove from a run what version 0.7 did not record."""
+def forget(folder: Path, *names: str):
+    """Remove from a run what version 0.8 did not record, and these corrections and changes of defaults."""
     path = folder / "environment.json"
     environment = json.loads(path.read_text())
-    new = {"label_ranks", "test_files_as_clients", 'data.dataset.kind was "classes"', "data.dataset.test was 0.2"}
+    new = {*names, "raw_r_squared", "table_client_order", "data.dataset.reading was 4", "data.dataset.reading was 5"}
     for key in ("corrections", "changed_defaults"):
         environment[key] = [name for name in environment[key] if name not in new]
     path.write_text(json.dumps(environment))
+
+
+@pytest.mark.parametrize("names", [NUMBERED, ["heart_train", "heart_test"]])
+def test_a_run_and_a_study_of_the_last_reading_keep_their_clients_and_metrics(experiment, write, tmp_path, names):
+    write(names)
+    keys = {"model": {"loss": nn.PoissonNLLLoss()}, "kind": "numbers"}
+    script = experiment(**keys)
+    as_stored = experiment(**keys, reading=script.data.dataset.params["reading"] - 1)
+    assert (script.model.metric_names, as_stored.model.metric_names) == ([], ["r_squared"])
+    fedgen.sweep(as_stored, out=tmp_path / "study", seeds=1, runs_at_once=1, progress=False)
+    (stored,) = (tmp_path / "study/runs").iterdir()
+    forget(stored)
+    sweep = parse_sweep({"seeds": 2}, "test")
+    plan = plan_command(written_by_user(script), sweep, "test", tmp_path / "study", StudyOptions())
+    added = plan.runs[1].experiment
+    assert (plan.runs[0].name, added.data, added.model.metrics) == (
+        stored.name,
+        as_stored.data,
+        as_stored.model.metrics,
+    )
+    resumed = fedgen.run(script.replace(federation={"rounds": 2}), stored, resume=True)
+    assert resumed.metrics == fedgen.run(as_stored.replace(federation={"rounds": 2}), tmp_path / "whole").metrics
+    assert "are no predictions" in " ".join(resumed.warnings)
+
+
+def make_earlier(folder: Path):
+    """Remove from a run what version 0.7 did not record."""
+    forget(
+        folder, "label_ranks", "test_files_as_clients", 'data.dataset.kind was "classes"', "data.dataset.test was 0.2"
+    )
     for path in (folder / "experiment.toml", folder / "resolved.toml"):
         path.write_text(re.sub(r"(, |\n)splits_by_name = false", "", path.read_text()))
 

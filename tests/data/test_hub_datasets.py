@@ -78,8 +78,16 @@ def test_an_unlabelled_test_split_gives_way_to_the_validation_split(save):
     name = save({"train": THREE * 2, "test": [-1] * 4, "valid": THREE}, **grey_and_colour)
     dataset = load(name)
     assert (dataset.test_y.tolist(), dataset.input_shape) == (THREE, (3, 6, 6))
-    with pytest.raises(SettingError, match=r"4 of the 4 rows of the split 'test' have no 'label'"):
+    with pytest.raises(SettingError, match=r"split 'test': all 4 samples have the label -1"):
         load(name, test="test")
+
+
+@pytest.mark.transformers
+def test_images_without_a_label_are_left_out(save):
+    dataset = load(save({"train": [0, -1, 1, 2], "test": [-1, 2]}))
+    assert (dataset.y.tolist(), dataset.test_y.tolist(), dataset.places.numbers.tolist()) == (THREE, [2], [0, 2, 3])
+    assert (dataset.x[:].mean((1, 2, 3)) * 2.55).round().tolist() == THREE
+    assert "split 'train': 1 of 4 samples" in dataset.remarks[0]
 
 
 @pytest.mark.transformers

@@ -49,11 +49,15 @@ from fedgen.files.progress import say
 from fedgen.lazy_samples import is_random
 from fedgen.machine.device import HOST
 from fedgen.registry import find, is_pretrained, parameters, register
-from fedgen.settings.history import Historical
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged, Historical
 from fedgen.settings.label_kinds import WITH_KIND
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
 """The readings that were the default of these data sets when that of `encoded` was 2."""
+
+SIXTH_READINGS = {"table": 5, "text": 4, "tokenised": 4, "corpus": 3, "chat": 2}
+"""The same for its reading 6."""
 
 PART_BYTES = 512 << 20
 """The size of the samples that are sent to a worker at a time."""
@@ -83,10 +87,11 @@ class Encoded(Source):
     revision: Revision = None
     norm: Norm = 10.0
     reading: Annotated[
-        Literal[0, 1, 2, 3, 4, 5, 6],
-        Field(description="version of the rules for reading samples; 0 to 5 reproduce older runs"),
+        Literal[0, 1, 2, 3, 4, 5, 6, 7],
+        Field(description="version of the rules for reading samples; 0 to 6 reproduce older runs"),
+        DefaultChanged("0.9", before=6, where=conditions.encodes_own_data),
         Historical(),
-    ] = 6
+    ] = 7
 
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
@@ -99,6 +104,10 @@ class Encoded(Source):
 
     def has_numeric_targets(self, folder: Path) -> bool:
         return bool(self._inner().has_numeric_targets(folder))
+
+    @property
+    def chooses_metric_by_loss(self) -> bool:
+        return bool(self._inner().chooses_metric_by_loss)
 
     def load(self, folder: Path) -> Dataset:
         encoding = Encoding(self.encoder, pin_revision(self.parameters, self.revision), self.norm)
@@ -149,6 +158,13 @@ class Encoded(Source):
                 table = {"reading": max(3, self.reading)} | table
             if table["name"] == "table":
                 table = {"reading": 4} | table
+        if not ReadingRules(self.reading).encodes_current_clients_and_classes:
+            if table["name"] in SIXTH_READINGS:
+                table = {"reading": SIXTH_READINGS[str(table["name"])]} | table
+            elif is_pretrained(str(table["name"])) or table["name"] == "hub":
+                table = {"reading": 2} | table
+            elif getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
+                table = {"reading": 5} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
 

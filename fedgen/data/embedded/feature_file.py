@@ -93,6 +93,7 @@ class Features(Source):
             kind=kind,
             clients=clients,
             places=places_of(arrays),
+            test_origin=f"x_test in {path.name!r}",
             test_owner=owner_indices(clients, arrays.get("client_test")),
             client=client,
             remarks=note_unused_arrays(path, arrays.keys() - unused),

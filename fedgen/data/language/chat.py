@@ -16,6 +16,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.notes import Topic
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import DataFile, FileSplit
@@ -33,6 +34,7 @@ from fedgen.data.language.text_files import (
     TrainFiles,
     records_of,
 )
+from fedgen.data.targets import LaterReading
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
 from fedgen.files.parquet import SUFFIXES
@@ -94,6 +96,11 @@ class Chat(TextSource):
         Since("0.2", before=True),
         Historical(),
     ] = False
+    reading: Annotated[LaterReading, Since("0.9", before=2, where=conditions.may_list_client_files)] = 3
+
+    @property
+    def simplifies_clients(self) -> bool:
+        return ReadingRules(self.reading).simplifies_chat_clients
 
     def default_test(self, folder: Path) -> float | str:
         if self.train != "train.jsonl":

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -22,6 +22,7 @@ from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.targets import name_indices, owner_indices, owners_as_read
 from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.categories import natural_order
 from fedgen.files.folders import RECEIVED
 from fedgen.files.record_files import Placed, read_records
 from fedgen.settings import conditions
@@ -45,7 +46,7 @@ TrainFiles = Annotated[
 ]
 TestFiles = Annotated[
     Share | Paths,
-    Field(description="files like `train`, or a fraction of its samples; auto: the test files beside them, or 0.2"),
+    Field(description="files like `train`, or a fraction of its samples; auto: the test files among them, or 0.2"),
 ]
 
 
@@ -119,6 +120,7 @@ class TextFiles:
             places=None if self.share is None else Places(np.flatnonzero(~facts.is_test), len(facts.is_test)),
             is_per_client=bool(self.train.clients),
             remarks=tuple(remarks),
+            test_origin=self.test.origin,
         )
 
     def index_owners(self, owners: Array, reading: int) -> tuple[tuple[str, ...], torch.Tensor]:
@@ -127,7 +129,7 @@ class TextFiles:
             names, indices = owners_as_read(reading, name_indices(owners), owners)
             assert indices is not None
             return names, indices
-        names = tuple(sorted({*owners.tolist()}, key=_natural_order))
+        names = tuple(sorted({*owners.tolist()}, key=natural_order))
         index_of = {name: index for index, name in enumerate(names)}
         return names, torch.tensor([index_of[owner] for owner in owners.tolist()])
 
@@ -162,6 +164,11 @@ class TextSource(Source):
     client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
     splits_by_name: SplitsByName = True
 
+    @property
+    def simplifies_clients(self) -> bool:
+        """See `ReadingRules.simplifies_text_clients`."""
+        return True
+
     def count_clients(self, folder: Path) -> int:
         return len(self.find_files(folder).train.clients)
 
@@ -188,7 +195,8 @@ class TextSource(Source):
         if not isinstance(chosen, float):
             with errors.collecting():
                 given = find_test_files(folder, chosen, SUFFIXES, self.splits_by_name)
-        train, test = errors.also(lambda: find_splits(folder, self.train, TRAIN, SUFFIXES, given, self.splits_by_name))
+        find = partial(find_splits, by_name=self.splits_by_name, simplifies_clients=self.simplifies_clients)
+        train, test = errors.also(lambda: find(folder, self.train, TRAIN, SUFFIXES, given))
         if train.clients and self.client is not None:
             remark = f"data.dataset.client = {self.client!r} is not used, as each file is one client"
             train = replace(train, remarks=(*train.remarks, remark))
@@ -198,8 +206,3 @@ class TextSource(Source):
     def default_test(self, folder: Path) -> float | str:
         """Return the test file that belongs to the default `train`, or a fraction for any other data."""
         return BANKING77_TEST if conditions.is_part_of_banking77(self.train) else TEST_SHARE
-
-
-def _natural_order(name: str) -> tuple[list[int | str], str]:
-    """Return a key by which client_2 precedes client_10."""
-    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)], name

@@ -22,10 +22,11 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
+from fedgen.data.class_labels import warn_of_unrelated_classes, with_original_places
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
-from fedgen.data.language.class_labels import declared_classes, join_classes
+from fedgen.data.language.class_labels import declared_classes, join_classes, number_declared, without_missing_labels
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import TextFiles, TextSource
 from fedgen.data.targets import checked_class_indices, labels_as_read
@@ -161,11 +162,20 @@ class Sentences(TextSource):
         Since("0.7", before="classes", where=conditions.may_have_regression_loss),
     ] = "auto"
     reading: Annotated[
-        Literal[1, 2, 3, 4],
-        Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
+        Literal[1, 2, 3, 4, 5],
+        Field(description="version of the rules for reading samples; 1 to 4 reproduce older runs"),
         DefaultChanged("0.6", before=3),
+        DefaultChanged("0.9", before=4, where=conditions.trains_on_own_texts),
         Historical(),
-    ] = 4
+    ] = 5
+
+    @property
+    def simplifies_clients(self) -> bool:
+        return ReadingRules(self.reading).simplifies_text_clients
+
+    @property
+    def chooses_metric_by_loss(self) -> bool:
+        return ReadingRules(self.reading).chooses_text_metric_by_loss
 
     @property
     def columns(self) -> list[str]:
@@ -185,13 +195,19 @@ class Sentences(TextSource):
     def encoded(self, files: TextFiles, name: str, encode: Callable[[Texts, Texts], Sequence[Tensor]]) -> Dataset:
         """Build the data set like `dataset`, where `encode` gets all columns of texts of each split."""
         read = TextColumns.read(files, self.columns, self.reading, has_labels=True)
+        declared = [declared_classes(file, self.label) for file in (*files.train.files, *files.test.files)]
+        follows_class_labels = any(declared) and ReadingRules(self.reading).follows_text_class_labels
+        is_labelled = np.ones(0, np.bool_)
+        if follows_class_labels:
+            read, is_labelled = without_missing_labels(read, files, declared)
         texts, cells, *further_texts = read.cells
         is_regression = self.kind == "numbers"
         class_names: Mapping[str, str] = {}
-        declared = [declared_classes(file, self.label) for file in (*files.train.files, *files.test.files)]
+        remarks = read.remarks
         if any(declared) and not is_regression:
             by_file = [cells[start:end] for start, end in pairwise(accumulate(read.file_rows, initial=0))]
             cells, class_names = join_classes([*zip(by_file, declared, strict=True)])
+            remarks += tuple(warn_of_unrelated_classes(declared))
         labels = np.array(cells)
         if is_regression and (wrong := next((cell for cell in cells if not number(cell)), None)) is not None:
             raise SettingError(
@@ -206,15 +222,21 @@ class Sentences(TextSource):
             y, test_y = (torch.tensor([*map(float, labels[split])]) for split in splits)
         else:
             where = f"{files.train.name} with {files.test.name}"
-            classes, y, test_y = self._number_classes(labels[splits[0]], labels[splits[1]], where)
+            training, test = labels[splits[0]], labels[splits[1]]
+            if follows_class_labels and {*cells} <= class_names.keys():
+                of_training = declared[: len(files.train.files)]
+                classes, y, test_y = number_declared(training, test, where, class_names, of_training)
+            else:
+                classes, y, test_y = self._number_classes(training, test, where)
             classes = tuple(class_names.get(number, number) for number in classes)
         x, test_x = encode(*([[*compress(column, split)] for column in (texts, *further_texts)] for split in splits))
         kind: TargetKind = "numbers" if is_regression else "classes"
-        dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=read.remarks)
-        dataset = replace(dataset, has_declared_order=bool(class_names))
+        dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=remarks)
+        label_names = tuple(dict.fromkeys((*class_names.values(), *classes))) if follows_class_labels else ()
+        dataset = replace(dataset, has_declared_order=bool(class_names), label_names=label_names)
         if is_regression and torch.equal(y, y.round()):  # such as ratings, which partitions by class can divide
             dataset = replace(dataset, given_labels=GivenLabels())
-        return files.annotate(dataset, facts, self.reading)
+        return with_original_places(files.annotate(dataset, facts, self.reading), is_labelled)
 
     def _number_classes(self, training: Array, test: Array, where: str) -> tuple[tuple[str, ...], Tensor, Tensor]:
         """Return the names of the classes, and the class indices of both splits."""

@@ -94,6 +94,7 @@ class OwnSequences(Source):
             client=client,
             clients=clients,
             places=places_of(arrays),
+            test_origin=f"x_test in {path.name!r}",
             test_owner=owner_indices(clients, arrays.get("client_test")),
             remarks=note_unused_arrays(path, arrays.keys() - (() if has_lengths else LENGTHS)),
         )

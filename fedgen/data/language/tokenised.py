@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import FileSplit
@@ -32,8 +33,10 @@ from fedgen.data.language.texts import (
     pad_tokens,
     sequences,
 )
-from fedgen.data.targets import ThirdReading, name_indices
+from fedgen.data.targets import name_indices
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged, Historical
 
 Parameters = Annotated[dict[str, object], Field(description="parameters of the tokenizer")]
 
@@ -110,7 +113,16 @@ class Corpus(TextSource):
     parameters: Parameters = field(default_factory=dict)
     revision: Revision = None
     length: Annotated[int, Field(ge=2, description="number of tokens per sequence")] = 64
-    reading: ThirdReading = 3
+    reading: Annotated[
+        Literal[1, 2, 3, 4],
+        Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
+        DefaultChanged("0.9", before=3, where=conditions.may_list_client_files),
+        Historical(),
+    ] = 4
+
+    @property
+    def simplifies_clients(self) -> bool:
+        return ReadingRules(self.reading).simplifies_corpus_clients
 
     def load(self, folder: Path) -> Dataset:
         return self.load_with_column(folder, "")

@@ -11,6 +11,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
+from fedgen.data.class_labels import warn_of_unrelated_classes
 from fedgen.data.targets import VOID, Names
 from fedgen.data.torch_sets.records import TARGETS
 from fedgen.data.torch_sets.splits import Splits
@@ -22,7 +23,7 @@ REMEDY = 'give all data sets the same `classes` and labels, or set data.dataset.
 
 def class_names(data: object, reading: int) -> Sequence[str]:
     """Return the class names that a torchvision or Hugging Face data set declares."""
-    if ReadingRules(reading).finds_classes_in_subsets and (parts := _parts(data)):
+    if ReadingRules(reading).finds_classes_in_subsets and (parts := parts_of(data)):
         first, *others = (class_names(part, reading) for part in parts)
         return first if all(other == first for other in others) else []
     return [*map(str, _declared(data))]
@@ -87,26 +88,28 @@ class ClassLists:
             is_class = (y >= 0) & (y < sizes[own])
             y[is_class] = table[(starts[own] + y)[is_class]]
         remark = f"{self._difference()}; they are joined by name, and numbered from 0 as {_list(names)}"
-        return names, joined, (remark, *note_similar_classes(names))
+        return names, joined, (remark, *note_similar_classes(names), *warn_of_unrelated_classes(self.lists))
 
     def _union(self) -> Names:
         """Return a list that has all names, or else all names in alphabetical order, as ImageFolder has them."""
         every = {name for names in self.lists for name in names}
         if complete := next((names for names in self.lists if len(names) == len(every)), None):
             return complete
-        if len(every) == sum(map(len, self.lists)) and len({*map(len, self.lists)}) == 1:
+        are_unrelated = len(every) == sum(map(len, self.lists)) and len({*map(len, self.lists)}) == 1
+        of_training = {names for each in self.splits.train.sets for names in _lists_in(each)}
+        if are_unrelated and len(of_training) < len(self.lists):  # no client would learn the classes of a held-out set
             self.check_agree("they may be other names for the same classes")
         return tuple(sorted(every))
 
     def _places(self, data: Any, count: int) -> Array:
         """Return int64[count], the index in `lists` of each sample's list."""
-        parts = [self._places(part, len(part)) for part in _parts(data)]
+        parts = [self._places(part, len(part)) for part in parts_of(data)]
         if not parts:
             return np.full(count, self.lists.index(next(_lists_in(data))))
         return parts[0][np.asarray(data.indices, np.int64)] if isinstance(data, Subset) else np.concatenate(parts)
 
 
-def _parts(data: object) -> Sequence[Any]:
+def parts_of(data: object) -> Sequence[Any]:
     """Return the data sets within a Subset or ConcatDataset that declares no classes itself."""
     if not isinstance(data, Subset | ConcatDataset) or hasattr(data, "classes"):
         return []
@@ -122,7 +125,7 @@ def _declared(data: object) -> Sequence[object]:
 
 def _lists_in(data: object) -> Iterator[Names]:
     """Yield the list of each underlying data set. A list of numbers says which labels occur, and names none."""
-    for part in (parts := _parts(data)):
+    for part in (parts := parts_of(data)):
         yield from _lists_in(part)
     if not parts:
         names = _declared(data)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import torch
@@ -26,11 +26,13 @@ from fedgen.contracts.outputs import OTHER_SHAPES
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_function
+from fedgen.data.class_labels import with_original_places
 from fedgen.data.dataset import Source
 from fedgen.data.targets import imported_targets, owner_indices, owners, owners_as_read
 from fedgen.data.torch_sets.class_lists import ClassLists, class_names
 from fedgen.data.torch_sets.custom_samples import custom_dataset
 from fedgen.data.torch_sets.integer_targets import own_targets
+from fedgen.data.torch_sets.missing_labels import has_class_label, without_missing_labels
 from fedgen.data.torch_sets.on_demand import Behaviour, DatasetReader
 from fedgen.data.torch_sets.receiver import Receiver
 from fedgen.data.torch_sets.records import array_of, note_unused_columns, split_record
@@ -55,6 +57,7 @@ from fedgen.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.machine.linux import is_linux, open_descriptors
 from fedgen.machine.random_generator import isolated_rng, own_global_generators, seed_global_generators, seed_rng
 from fedgen.parameters import Array
+from fedgen.settings.history import DefaultChanged
 
 FOLDER = ("folder", "root")
 """Arguments that get the data directory."""
@@ -62,7 +65,7 @@ FOLDER = ("folder", "root")
 OURS = (*FOLDER, "train", "name")
 """Arguments that are no parameters of the experiment file."""
 
-READING = 5
+READING = 6
 """The current version of the rules for reading imported data sets; see `ReadingRules`."""
 
 OPTIONS: Mapping[str, tuple[Any, ...]] = {
@@ -98,6 +101,9 @@ def source_of(maker: Any) -> Any:
     class Imported(Source):
         has_custom_samples = True
         user_parameters = tuple(accepted)
+        parameter_types = (
+            {"reading": Annotated[Any, DefaultChanged("0.9", before=5)]} if "reading" in added_options else {}
+        )
 
         def __init__(self, **arguments: Any) -> None:
             self.options = {name: values[0] for name, values in OPTIONS.items()}
@@ -141,7 +147,7 @@ def source_of(maker: Any) -> Any:
             call = replace(self._call(folder), needs_labels=needs_labels)
             with call.with_seeds():
                 data = call.result()
-                return data if isinstance(data, Dataset) else _dataset(call, data, receiver)
+                return data if isinstance(data, Dataset) else _with_origin(_dataset(call, data, receiver), data)
 
         def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
             call = self._call(folder, is_custom=True)
@@ -151,7 +157,8 @@ def source_of(maker: Any) -> Any:
                     return data
                 if call.joins_by_name:
                     ClassLists.of(maker.__name__, data).check_agree("training.compute_loss gets the labels unchanged")
-                return custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
+                indexed = with_indexed_sets(maker.__name__, data)
+                return _with_origin(custom_dataset(maker.__name__, indexed, call.indexed, label), data)
 
     plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
     plain += [
@@ -160,6 +167,12 @@ def source_of(maker: Any) -> Any:
     Imported.__signature__ = inspect.Signature(plain)  # type: ignore[attr-defined]
     Imported.__doc__ = maker.__doc__
     return Imported
+
+
+def _with_origin(dataset: Dataset, splits: Splits) -> Dataset:
+    """Record where the test samples come from, and the positions that the training samples have in the user's sets."""
+    with_test_origin = replace(dataset, test_origin=splits.test_origin) if splits.test.sets else dataset
+    return with_original_places(with_test_origin, splits.is_labelled)
 
 
 def _list_alternatives(values: Sequence[Any]) -> str:
@@ -253,6 +266,8 @@ class MakerCall:
             splits = splits_of(name, data, self.reading)
         else:
             splits = splits_by_position(name, data)
+        if self.rules.follows_imported_class_labels:
+            splits = without_missing_labels(name, splits)
         is_joined = (
             len((*splits.train.sets, *splits.validation.sets)) > 1 or splits.train.clients or splits.test.clients
         )
@@ -324,6 +339,13 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         declared_classes = classes
         classes = followed.names
         of_classes += followed.remarks
+    has_label_names = (
+        call.rules.follows_imported_class_labels
+        and targets.kind == "classes"
+        and any(map(has_class_label, splits.train.sets))
+        and {*classes} <= {*known}
+        and not declared_classes
+    )
     raw_test = None
     if receiver:
         numbers = RawTest.spread(test_x)
@@ -352,6 +374,8 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         given_labels=targets.given_labels,
         raw_test=raw_test,
         declared_classes=declared_classes,
+        has_declared_order=has_label_names,
+        label_names=tuple(known) if has_label_names else (),
     )
 
 

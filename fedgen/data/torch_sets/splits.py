@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -48,12 +48,18 @@ class Split:
 
 @dataclass(frozen=True)
 class Splits:
-    """The data sets by role, and notes on how they were recognised."""
+    """The data sets by role, and notes on how they were recognised.
+
+    `test_origin` names the test set for the summary of a run. `is_labelled` bool[s] says which of the user's training
+    and validation samples are left, if those without a label have been removed.
+    """
 
     train: Split
     validation: Split = Split()
     test: Split = Split()
     remarks: tuple[str, ...] = ()
+    test_origin: str = "the test set given in Python"
+    is_labelled: Array = field(default_factory=lambda: np.ones(0, np.bool_))
 
     def pool(self, number: int) -> Any:
         """Return one data set of the training samples followed by the validation samples (0), or of the test set."""
@@ -89,9 +95,7 @@ def splits_of(name: str, data: Any, reading: int) -> Splits:
             '{"train": ..., "validation": ..., "test": ...}, or a list with one data set for each client'
         )
     else:
-        train = _split(where, data)
-        remark = f"{where} gives a list of {len(train.sets)} data sets, which are taken as one for each client"
-        splits = Splits(train, remarks=(remark,) if train.clients else ())
+        splits = Splits(_split(where, data))
     return _checked(where, splits)
 
 
@@ -145,7 +149,7 @@ def all_samples(name: str, data: Any) -> list[Any]:
 
 def with_indexed_sets(name: str, splits: Splits) -> Splits:
     """Read the data sets that can only be iterated into lists, with a note, and refuse empty ones."""
-    roles = {"train": splits.train, "validation": splits.validation, "test": splits.test}
+    roles: dict[str, Any] = {"train": splits.train, "validation": splits.validation, "test": splits.test}
     if not all(is_indexed(each) for split in roles.values() for each in split.sets):
         for role, split in roles.items():
             sets = tuple(each if is_indexed(each) else all_samples(name, each) for each in split.sets)
@@ -154,7 +158,7 @@ def with_indexed_sets(name: str, splits: Splits) -> Splits:
             f"data.dataset {name!r} is read once and kept in memory, as it cannot be indexed; any random transforms "
             "are drawn once per sample, unless you give it __getitem__ and __len__"
         )
-        splits = Splits(**roles, remarks=(*splits.remarks, remark))
+        splits = replace(splits, **roles, remarks=(*splits.remarks, remark))
     for client, samples in zip(splits.train.clients, splits.train.sets, strict=False):
         if not len(samples):
             raise SettingError(f"data.dataset {name!r}: client {client!r} has no training samples; leave it out")
@@ -175,7 +179,8 @@ def _of_pair(where: str, data: Sequence[Any]) -> Splits:
         '{"train": [first, second]}'
     )
     may_be_clients = isinstance(data, list) and _are_data_sets(data)
-    return Splits(_split(where, data[0]), test=_split(where, data[1]), remarks=(remark,) if may_be_clients else ())
+    train, test = (_split(where, each) for each in data)
+    return Splits(train, test=test, remarks=(remark,) if may_be_clients else (), test_origin="the second data set")
 
 
 def _of_mapping(where: str, data: Mapping[Any, Any], reading: int) -> Splits:
@@ -183,20 +188,16 @@ def _of_mapping(where: str, data: Mapping[Any, Any], reading: int) -> Splits:
     keys = {role: key for role in ROLES if (key := _key_of(where, given, role)) is not None}
     named = ", ".join(map(repr, [*data][:12])) + (", ..." if len(data) > 12 else "")
     if "train" in keys:
-        splits = {ROLES[role]: _split(where, data[key]) for role, key in keys.items()}
+        splits: dict[str, Any] = {ROLES[role]: _split(where, data[key]) for role, key in keys.items()}
         unused = note_unused(where, "keys", [key for key in data if key not in keys.values()])
-        if "test" in keys or "val" not in keys:
-            return Splits(**splits, remarks=unused)
-        if ReadingRules(reading).tests_on_validation_set:
-            splits["test"], instead = splits.pop("validation"), f"{keys['val']!r} is"
-        else:
-            instead = f"{TEST_SHARE:.0%} of {keys['train']!r} are held out as"
-        return Splits(**splits, remarks=(*unused, f"{where} has no key 'test', so {instead} the test set"))
+        if "test" not in keys and "val" in keys and ReadingRules(reading).tests_on_validation_set:
+            splits["test"], keys["test"] = splits.pop("validation"), keys["val"]
+        return Splits(**splits, remarks=unused, test_origin=f"the data set {keys.get('test')!r}")
     if keys or not data or any(_is_array(each) or isinstance(each, Mapping) for each in data.values()):
         raise SettingError(f"{where} gives a dictionary without the key 'train' ({named or 'it is empty'}); {FORM}")
     if len(data) == 1:
         return Splits(_split(where, *data.values()))
-    return Splits(_split(where, data), remarks=(f"{where} has no key 'train', so its keys are the clients: {named}",))
+    return Splits(_split(where, data))
 
 
 def _key_of(where: str, data: Mapping[Any, Any], role: str) -> str | None:

@@ -15,19 +15,23 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.class_labels import MISSING_LABEL, check_labelled, warn_of_missing_labels, with_original_places
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.hub_datasets import dataset_revision, open_splits
 from fedgen.data.hub_models import Revision, package
 from fedgen.data.own_images import ImageSize
-from fedgen.data.targets import checked_class_indices, name_indices, owner_indices
+from fedgen.data.targets import LaterReading, checked_class_indices, name_indices, owner_indices
 from fedgen.data.vision.image_decoding import ImageInputReader, as_displayed
 from fedgen.data.vision.image_files import ImageFiles
 from fedgen.errors import SettingError, suggest
 from fedgen.files.measurements import key_of
 from fedgen.lazy_samples import samples_of
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Since
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -91,11 +95,15 @@ class HubImages(Source):
         Field(description="test set: a split, or a fraction; default: a labelled test or validation split, else 0.2"),
     ] = None
     size: ImageSize = None
+    reading: Annotated[LaterReading, Since("0.9", before=2, where=conditions.may_bring_outputs)] = 3
 
     def load(self, folder: Path) -> Dataset:
-        revision, splits = self._open()
-        reader = self._reader(revision, splits)
-        label = self._label_column(splits[self.train])
+        revision, all_rows = self._open()
+        label = self._label_column(all_rows[self.train])
+        is_labelled = {split: self._find_labelled(split, table, label) for split, table in all_rows.items()}
+        splits = {split: _select_rows(table, is_labelled[split]) for split, table in all_rows.items()}
+        are_all_labelled = all(of_split.all() for of_split in is_labelled.values())
+        reader = self._reader(revision if are_all_labelled else f"{revision}, labelled by {label}", splits)
         labels = self._values(splits, label)
         domain = self.domain or ("domain" if "domain" in splits[self.train].features else None)
         domains = None if domain is None else self._names(splits, "domain", domain)
@@ -125,7 +133,24 @@ class HubImages(Source):
             names, numbers = name_indices(owners[training.numpy()])
             test_owner = owner_indices(names, owners[is_test]) if has_test_owners else None
             dataset = replace(dataset, clients=names, client=numbers, test_owner=test_owner)
-        return dataset
+        if _has_names(splits[self.train].features[label]) and ReadingRules(self.reading).follows_hub_class_labels:
+            dataset = replace(dataset, label_names=classes, has_declared_order=True)
+        remarks = [
+            warning
+            for split, of_split in is_labelled.items()
+            for warning in warn_of_missing_labels(f"{self._where}, split {split!r}", of_split)
+        ]
+        test_origin = f"the split {[*splits][-1]!r}" if len(splits) > 1 else ""
+        dataset = replace(dataset, remarks=tuple(remarks), test_origin=test_origin)
+        return with_original_places(dataset, is_labelled[self.train])
+
+    def _find_labelled(self, split: str, table: Any, label: str) -> Array:
+        """Return bool[s], the rows of a split whose label is not the missing one of a `ClassLabel`."""
+        if not _has_names(table.features.get(label)):
+            return np.ones(len(table), np.bool_)
+        is_labelled: Array = table.data.column(label).to_numpy() != MISSING_LABEL
+        check_labelled(f"{self._where}, split {split!r}", is_labelled)
+        return is_labelled
 
     def size_within(self, folder: Path, largest: tuple[int, int]) -> tuple[int, int] | None:
         """Return `size` if it is set, or the common (height, width) of the images unless it exceeds `largest`."""
@@ -210,6 +235,11 @@ class HubImages(Source):
         if _has_names(feature):
             return tuple(feature.names), [torch.from_numpy(part.astype(np.int64)) for part in (training, test)]
         return checked_class_indices(training, test, self._where)
+
+
+def _select_rows(table: Any, is_kept: Array) -> Any:
+    """Return these rows as a data set whose `data` has no others. `select` would only note their indices."""
+    return table if is_kept.all() else package("datasets").Dataset(table.data.filter(is_kept), info=table.info)
 
 
 def _has_names(feature: object) -> bool:

@@ -158,6 +158,7 @@ def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments
         "domain": lambda: None if dataset.domain is None else dataset.domain[training].numpy(),
         "client": lambda: None if dataset.client is None else dataset.client[training].numpy(),
         "columns": lambda: {name: column[numbers] for name, column in dataset.columns.items()},
+        "orders_naturally": lambda: dataset.orders_columns_naturally,
         "folder": lambda: folder,
     }
     return {name: offer() for name, offer in offers.items() if name in arguments}

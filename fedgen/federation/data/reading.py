@@ -22,6 +22,7 @@ from fedgen.data.embedded.encoder_device import encoding_for
 from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.errors import SettingError
 from fedgen.federation.custom_training import load_function
+from fedgen.federation.data.model_classes import match_classes_to_model
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.files.folders import data_folder
@@ -78,6 +79,7 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
     # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
     types_of_loss, *types_of_metrics = target_types_of_measures(experiment)
     dataset = resolve_kind(dataset, types_of_loss, *types_of_metrics)
+    dataset = match_classes_to_model(experiment, dataset, input_trial)
     has_derived_kind = experiment.data.dataset.params.get("kind") == "auto" and name in WITH_KIND
     if has_derived_kind and dataset.kind == "numbers" and dataset.y.equal(dataset.y.round()):
         dataset = replace(dataset, given_labels=GivenLabels())  # such as ratings, which partitions by class can divide
@@ -121,9 +123,9 @@ def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Da
 
 
 def _with_renumbering_note(dataset: Dataset, advice: str) -> Dataset:
-    """Add a note if a reader has replaced integer labels by their ranks, which the user's module then learns."""
+    """Add a note if a reader has replaced integer labels by their ranks, although they may be numbers to predict."""
     names = dataset.classes
-    if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
+    if not advice or dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
         return dataset
     original_labels = [int(name) for name in names]
     if original_labels == list(range(len(names))):

@@ -123,6 +123,11 @@ class InputTrial:
                 continue
         return None
 
+    def count_outputs(self, x: Tensor) -> int:
+        """Return the number of outputs for a sample like x[1, ...], or 0 if the module gives no tensor for it."""
+        outputs = self._try_module(x.float() if x.is_floating_point() else x)
+        return outputs[0].numel() if isinstance(outputs, Tensor) and outputs.dim() else 0
+
     def byte_form(self, x: Tensor) -> ByteForm:
         """Return the form for samples like x. The first call decides it for all samples."""
         if self._byte_form is None:

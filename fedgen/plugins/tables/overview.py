@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -19,9 +20,18 @@ MAX_WIDTH = 44
 """The maximum length of a shown value."""
 
 
-def summaries(schema: Schema, x: Array, labels: Array) -> list[ColumnSummary]:
-    """Summarise each column in file order, from the unscaled x[s, d] and labels[s]."""
-    return [_summary(column, x, labels) for column in schema.columns]
+def summaries(
+    schema: Schema, x: Array, labels: Array, kept_codes: Mapping[str, Sequence[str]] | None = None
+) -> list[ColumnSummary]:
+    """Summarise each column in file order, from the unscaled x[s, d] and labels[s]. See `CellTable.kept_codes`."""
+    kept_codes = kept_codes or {}
+    return [_with_kept_codes(_summary(column, x, labels), kept_codes.get(column.name, ())) for column in schema.columns]
+
+
+def _with_kept_codes(summary: ColumnSummary, codes: Sequence[str]) -> ColumnSummary:
+    if not codes:
+        return summary
+    return replace(summary, becomes=f"{summary.becomes}, {' and '.join(codes)} kept, not read as missing")
 
 
 def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:

@@ -63,13 +63,14 @@ def dataset_of(
         columns=known,
         lost_owners=lost,
         schema=replace(rows.schema, form=table.form()),
-        overview=tuple(summaries(rows.schema, rows.x, rows.labels)),
+        overview=tuple(summaries(rows.schema, rows.x, rows.labels, table.kept_codes)),
         remarks=(*remarks, *table.remarks),
         places=Places(rows.file_rows[~test], total, is_random),
         test_owner=None
         if roles.client is None
         else owner_indices(clients, np.array(table.columns[roles.client])[test]),
         intake=intake_of(rows, roles, settings),
+        test_origin="" if roles.test is None else f"the column {roles.test!r}",
     )
 
 

@@ -41,12 +41,14 @@ from fedgen.files.folders import locate
 from fedgen.files.table import CellTable, are_numbers, matching_name, number, read_table
 from fedgen.machine.memory import without_garbage_collection
 from fedgen.plugins.tables import columns as kinds
+from fedgen.plugins.tables.client_order import with_ordered_clients
 from fedgen.plugins.tables.column_features import FeatureRows, target_remarks
 from fedgen.plugins.tables.column_kind import ReadingHints
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn, read_declaration
 from fedgen.plugins.tables.declared.schema_match import agreed_label
 from fedgen.plugins.tables.drafting.draft import draft_of
 from fedgen.plugins.tables.inference.cleaning import (
+    lost_classes,
     lost_owners,
     note_unparsed,
     unify_categories,
@@ -108,7 +110,7 @@ class OwnTable(Source):
         Share | Paths,
         Field(
             description="test set: a fraction, files like `path`, or a column with the values train and test; auto: "
-            "the test files beside those of `path`, or 0.2"
+            "the test files among those of `path`, or 0.2"
         ),
         DefaultChanged("0.8", before=SHARE, where=conditions.may_list_client_files),
     ] = "auto"
@@ -145,10 +147,11 @@ class OwnTable(Source):
         False
     )
     reading: Annotated[
-        Literal[1, 2, 3, 4, 5],
-        Field(description="version of the parsing rules; 1 to 4 reproduce older runs"),
+        Literal[1, 2, 3, 4, 5, 6],
+        Field(description="version of the parsing rules; 1 to 5 reproduce older runs"),
+        DefaultChanged("0.9", before=5),
         Historical(),
-    ] = 5
+    ] = 6
     splits_by_name: SplitsByName = True
 
     def load(self, folder: Path) -> Dataset:
@@ -162,6 +165,10 @@ class OwnTable(Source):
             return self.kind == "numbers"
         _, kind = agreed_label(self.settings, self.declared(folder, self.schema).declaration)
         return kind == "numbers"
+
+    @property
+    def chooses_metric_by_loss(self) -> bool:
+        return self.rules.chooses_table_metric_by_loss
 
     def has_two_classes(self, folder: Path, may_be_numbers: bool) -> bool:
         """Return whether the labels are two classes. Numbers count only if they `may_be_numbers`."""
@@ -191,7 +198,8 @@ class OwnTable(Source):
             return Path(str(self.test)).parts[-2:] == file.parts[-2:]
 
         is_test = None if self.splits_by_name else ends_like_test
-        return find_splits(folder, self.path, KEY, registry.TABLES, given, self.splits_by_name, is_test)
+        simplifies = self.rules.simplifies_table_clients
+        return find_splits(folder, self.path, KEY, registry.TABLES, given, self.splits_by_name, is_test, simplifies)
 
     def load_for(self, folder: Path, column: str) -> Dataset:
         train, test = self._find_files(folder)
@@ -203,7 +211,9 @@ class OwnTable(Source):
                 dataset = replace(source.declared(folder, self.schema), test_files=test).load(train, column)
             else:
                 dataset = source._load_undeclared(folder, column, train, test)
-        return replace(dataset, is_per_client=True) if train.clients else dataset
+        if self.rules.orders_table_clients:
+            dataset = with_ordered_clients(dataset, () if isinstance(self.path, str) else train.clients)
+        return replace(dataset, is_per_client=bool(train.clients), test_origin=dataset.test_origin or test.origin)
 
     def _load_undeclared(self, folder: Path, column: str, train: FileSplit, test: FileSplit) -> Dataset:
         """Load a table without a schema file, inferring its columns from the cells."""
@@ -309,13 +319,15 @@ class OwnTable(Source):
         table, test = self._with_test_rows(folder, test_files, table, roles)
         if settings.reader.extra_checks:
             roles = without_blank_columns(table, roles, ~test, settings.empty)
-            table = with_sentinels(table, roles, settings.empty)
+            table = with_sentinels(table, roles, settings)
         all_rows = table
         used_rows = usable_rows(table, roles, test, self.missing, settings.empty)
         dropped = len(test) - len(used_rows)
+        of_lost_classes: list[str] = []
         if dropped:
             table = table.select(used_rows)
             test = test[used_rows]
+            of_lost_classes += lost_classes(all_rows, table, roles.label, settings.empty)
         test_split = settings.share if settings.test is None else test
         if not self.rules.parses_table_cells:
             return first_dataset(table, roles, test_split, settings)
@@ -333,6 +345,7 @@ class OwnTable(Source):
             remarks += target_remarks(labels)
             labels = labels.astype(np.float32)
         else:
+            remarks += of_lost_classes
             classes, parts = checked_classes(labels[~test], labels[test], f"{self.name}, column {roles.label!r}")
             labels = np.empty(len(test), np.int64)
             labels[~test], labels[test] = parts

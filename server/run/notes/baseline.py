@@ -41,6 +41,9 @@ LOSSES = ("binary_cross_entropy", "brier_score", "cross_entropy", "perplexity", 
 LOSS_MARGIN = 0.01
 """The fraction by which one of them must be below that of a constant prediction."""
 
+UNFITTED = 0.9
+"""The fraction of a constant prediction's loss above which a model has not fitted its training samples."""
+
 CONSTANTS = {
     "classes": "the majority class",
     "numbers": "one number",
@@ -174,11 +177,16 @@ def beats_chance(y: Tensor, score: float, chance: float, margin: float) -> Verdi
     return Verdict("holds" if _exceeds(score, chance, margin) else "fails")
 
 
-def _beats_one_number(y: Tensor, metrics: Mapping[str, float]) -> Verdict | None:
+def _errors_of_one_number(y: Tensor) -> dict[str, float]:
+    """Return {loss: its value with the best constant prediction of y[s, outputs]}."""
     errors = {"mean_squared_error": y.var(0, correction=0), "absolute_error": (y - y.median(0).values).abs()}
     centres = (y.mean(0), y.median(0).values)  # the best constant for the Huber loss is near one of them
     errors["huber"] = torch.stack([huber(centre.expand_as(y), y).mean() for centre in centres]).min()
-    gains = [float(error.mean()) - metrics[name] for name, error in errors.items() if name in metrics]
+    return {name: float(error.mean()) for name, error in errors.items()}
+
+
+def _beats_one_number(y: Tensor, metrics: Mapping[str, float]) -> Verdict | None:
+    gains = [error - metrics[name] for name, error in _errors_of_one_number(y).items() if name in metrics]
     gain = metrics.get("r_squared", max(gains, default=None))
     if gain is None:
         return None
@@ -216,11 +224,26 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if _is_sparse(federation.dataset):
         return "most labels or pixels are of one class, which is then a good guess: train longer, or weight the loss"
     if losses and losses[-1] < 0.7 * losses[0]:
+        if _underfits(federation, losses[-1], final_metrics(records).get("loss")):
+            scale = "" if experiment.data.standardise is True else ", or standardise the inputs and numeric targets"
+            return f"the training loss has fallen, but it is no better than a constant's either: train longer{scale}"
         return (
             "the training loss has fallen: the clients overfit their own samples, or the test samples differ, so check "
             "that both are prepared alike"
         )
     return "the training loss has hardly fallen: change training.optimizer.lr, or train longer" if losses else ""
+
+
+def _underfits(federation: Federation, train_loss: float, test_loss: float | None) -> bool:
+    """Return whether the training loss is hardly below a constant's, or below the test loss, which is no better."""
+    dataset, loss_name = federation.dataset, federation.experiment.model.loss_name
+    constant_losses: Mapping[str, float] = {}
+    if dataset.kind == "numbers":
+        constant_losses = _errors_of_one_number(dataset.y.double().reshape(len(dataset.y), -1))
+    elif dataset.kind in CONSTANTS:
+        constant_losses = constant_scores(dataset.targets, dataset.y)
+    references = (constant_losses.get(loss_name), test_loss)
+    return any(loss is not None and train_loss >= UNFITTED * loss for loss in references)
 
 
 def _is_sparse(dataset: Dataset) -> bool:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
-from fedgen.server.store.corrections import LABEL_RANKS
+from fedgen.server.store.corrections import RAW_R_SQUARED
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
 
 DERIVED = ("data.clients", "data.partition", "model.metrics")
-"""The settings whose defaults follow from the files and the labels, by rules that changed in version 0.8."""
+"""The settings whose defaults follow from the files and the labels, by rules that changed in versions 0.8 and 0.9."""
 
 
 def with_derived_as_begun(given: Experiment, begun: Experiment, run: StoredRun) -> Experiment:
     """Give an experiment the values with which a run from before these rules began, where the user has written none."""
     written = written_by_user(given)
-    if not LABEL_RANKS.is_missing_in(run) or not written:
+    if not RAW_R_SQUARED.is_missing_in(run) or not written:
         return given
     now, before = given.model_dump(), begun.model_dump()
     kept: Table = {}

@@ -12,7 +12,7 @@ from fedgen.federation.defaults.model_objects import load_custom_module, pretrai
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.study.planning.plan import PlannedRun
-from fedgen.server.study.reuse.matching import StoredRuns
+from fedgen.server.study.reuse.matching import DATA_READER_KEYS, StoredRuns
 from fedgen.settings import apply_history
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
@@ -39,7 +39,8 @@ def kept_default_warnings(
         if of_objects and model.name not in is_pretrained:
             is_named = not names_custom_code(model.name)
             is_pretrained[model.name] = is_named or bool(pretrained_models_in(load_custom_module(model)))
-        kept = {key: value for key, value in kept.items() if key not in OBJECT_DEFAULTS}
+        # An earlier reading mostly gives the same samples. The corrections warn of the stored runs that it affects.
+        kept = {key: value for key, value in kept.items() if key not in (*OBJECT_DEFAULTS, *DATA_READER_KEYS)}
         kept |= of_objects if is_pretrained.get(model.name) else {}
         counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
     return [

@@ -122,7 +122,8 @@ class StoredRuns:
         tables = experiment.model_dump()
         swept_keys = list(result_affecting_settings(swept))
         earlier_tables = apply_history.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
-        if (dataset := earlier_tables["data"]["dataset"]) != tables["data"]["dataset"] and "splits_by_name" in dataset:
+        dataset = earlier_tables["data"]["dataset"]
+        if dataset != tables["data"]["dataset"] and ("splits_by_name" in dataset or dataset["name"] == "encoded"):
             # The default clients, partition and metrics follow from how the data set is read.
             experiment = experiment.replace(data={"dataset": dataset})
             tables = experiment.model_dump()

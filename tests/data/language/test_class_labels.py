@@ -87,3 +87,86 @@ def test_a_stored_run_keeps_the_numbers(classifier, tmp_path):
     assert isinstance(script.objects[0].value, LabelledRecords)
     resumed = fedgen.run(script, tmp_path / "run", resume=True)
     assert resumed.metrics == fedgen.run(build(classifier, labelled(), rounds=2), tmp_path / "whole").metrics
+
+
+def test_a_missing_label_is_left_out_and_index_lists_still_count_it(classifier):
+    labels = [-1, -1, *NUMBERS[2:]]
+    experiment = build(classifier, labelled(["bad", "good"], labels), test=labelled(["bad", "good"], labels))
+    federation = Federation(experiment.replace(data={"partition": [[0, 3], [1, 4, 6]], "validation": 0.0}))
+    data = federation.dataset
+    assert (data.classes, data.y.tolist(), data.test_y.tolist()) == (("bad", "good"), NUMBERS[2:], NUMBERS[2:])
+    assert [data.y[shard].tolist() for shard in federation.shards] == [[1], [0, 1]]
+    assert sum("2 of 20 samples have the label -1" in remark for remark in data.remarks) == 2
+
+
+def test_a_split_without_labels_is_refused(classifier):
+    with pytest.raises(fedgen.SettingError, match=r"data.dataset.test: all 20 samples have the label -1"):
+        fedgen.load_data(build(classifier, labelled(["z", "a"]), test=labelled(["z", "a"], [-1] * 20)))
+
+
+@pytest.mark.parametrize(("names", "keys"), [(None, {}), (["z"], {"reading": 4})])
+def test_minus_one_is_a_class_in_a_plain_column_and_in_a_stored_run(classifier, names, keys):
+    data = fedgen.load_data(build(classifier, labelled(names, [-number for number in NUMBERS]), **keys))
+    assert (data.classes[0], len(data.y) + len(data.test_y)) == ("-1", 20)
+
+
+def test_unrelated_declarations_stay_different_classes_with_a_warning(classifier):
+    clients = [labelled(["neg", "pos"]), labelled(["negative", "positive"])]
+    data = fedgen.load_data(build(classifier, clients))
+    assert data.classes == ("neg", "pos", "negative", "positive")
+    assert "'neg', 'pos', and another 'negative', 'positive'" in " ".join(data.remarks)
+    clients[0] = labelled(["neg", "pos", "negative", "positive"])
+    assert "declares" not in " ".join(fedgen.load_data(build(classifier, clients)).remarks)
+    with pytest.raises(fedgen.SettingError, match=r"'negative', 'positive', and training samples 'neg', 'pos'"):
+        fedgen.load_data(build(classifier, labelled(["neg", "pos"]), test=clients[1]))
+
+
+@pytest.fixture(scope="module")
+def with_three_outputs(classifier, tmp_path_factory):
+    """The folder of a model with the outputs bad, fair and good."""
+    transformers = pytest.importorskip("transformers")
+    folder = str(tmp_path_factory.mktemp("three"))
+    config = transformers.AutoConfig.from_pretrained(classifier, id2label=dict(enumerate(["bad", "fair", "good"])))
+    transformers.AutoModelForSequenceClassification.from_config(config).save_pretrained(folder)
+    transformers.AutoTokenizer.from_pretrained(classifier).save_pretrained(folder)
+    return folder
+
+
+# The declared classes, the two numbers that have samples, and the outputs of the saved head that these must get.
+@pytest.mark.parametrize(
+    ("names", "numbers", "outputs"),
+    [
+        (["bad", "fair", "good"], [0, 2], [0, 2]),
+        (["GOOD", "bad", "fair"], [0, 1], [2, 0]),
+        (["good", "bad"], [0, 1], [2, 0]),
+        (["good", "unrated", "bad", "spam"], [0, 2], [2, 0]),
+        (["neg", "neutral", "pos"], [1, 2], [1, 2]),
+    ],
+)
+@pytest.mark.parametrize("is_object", [False, True])
+def test_each_label_gets_its_output_although_a_class_has_no_samples(
+    with_three_outputs, names, numbers, outputs, is_object
+):
+    model = pytest.importorskip("transformers").AutoModelForSequenceClassification.from_pretrained(with_three_outputs)
+    train = labelled(names, [numbers[number] for number in NUMBERS])
+    experiment = build(model if is_object else with_three_outputs, train, test=train)
+    data = fedgen.load_data(experiment)
+    with torch.no_grad():
+        saved = model.eval()(data.x, attention_mask=data.x != data.intake.padding).logits
+    expected = saved[range(20), [outputs[number] for number in NUMBERS]]
+    torch.testing.assert_close(outputs_of(experiment)[range(20), data.y], expected)
+
+
+class Bag(torch.nn.EmbeddingBag):
+    def __init__(self, outputs):
+        super().__init__(500, outputs)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "classes"),
+    [(3, "abc"), (2, "ac"), (4, "abcd"), (None, "ac")],
+)
+def test_declared_numbers_are_kept_if_the_model_has_these_outputs(classifier, outputs, classes):
+    train = labelled([*"abcd"], [2 * number for number in NUMBERS])
+    data = fedgen.load_data(build(Bag(outputs) if outputs else "mlp", train, test=train, tokenizer=classifier))
+    assert (data.classes, data.y.tolist()) == (tuple(classes), [classes.index("ac"[number]) for number in NUMBERS])

@@ -9,6 +9,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgen.basics.amounts import quote_names
 from fedgen.basics.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, answers, reading, spellings
@@ -101,6 +102,16 @@ def lost_owners(whole: CellTable, used: CellTable, roles: Roles, column: str, se
             f"out{'' if roles.label in lacking else remedy}"
             if lacking
             else f"each of the {len(rows):,} rows of {owner} lacks a value or breaks a rule, so that all are left out"
+        )
+
+
+def lost_classes(whole: CellTable, used: CellTable, label: str, empty: Collection[str]) -> Iterator[str]:
+    """Yield a remark on the classes whose rows were all dropped. Missing-value codes have a remark of their own."""
+    known = {reading(cell) for cell in (*used.distinct(label), *whole.no_answers.get(label, ()))}
+    if lost := [cell for cell in whole.cells_with_value(label, empty) if reading(cell) not in known]:
+        yield (
+            f"each row with the label {quote_names(lost)} lacks a value, so that no such class is left; fill "
+            'these rows, or set missing = "mark"'
         )
 
 

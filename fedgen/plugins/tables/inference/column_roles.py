@@ -186,7 +186,7 @@ class TableSettings:
     missing: Missing = "refuse"
     decimal: Mark | None = None
     header: bool = True
-    reading: int = 5
+    reading: int = 6
     same: Mapping[str, Same] = field(default_factory=dict)
     every_row: bool = False
 

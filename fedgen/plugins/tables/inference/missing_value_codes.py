@@ -7,13 +7,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from itertools import pairwise
 
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector
 from fedgen.files.categories import reading
 from fedgen.files.table import CellTable, are_numbers, number
 from fedgen.files.toml_json import toml_key
 from fedgen.plugins.tables.dates import SINCE, placeholder_dates
 from fedgen.plugins.tables.declared.schema_file import Declaration, DeclaredColumn
-from fedgen.plugins.tables.inference.column_roles import Roles
+from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings
 
 SENTINELS: Mapping[str, float] = {
     text: float(text)
@@ -29,11 +30,12 @@ MANY = 20
 
 
 def find_sentinels(
-    cells: Iterable[str], empty: Collection[str] = ("",), distinct: Set[str] | None = None
+    cells: Iterable[str], empty: Collection[str] = ("",), distinct: Set[str] | None = None, allows_gaps: bool = False
 ) -> dict[str, int]:
     """Return {cell: count} for the missing-value codes that are far from all other numbers.
 
     `cells` are number literals or {cell: count}, and `distinct` is the set of non-missing ones, if it is known.
+    A 7, 8 or 9 is a code only beside consecutive numbers, like the answers of a survey, unless it `allows_gaps`.
 
     >>> [*map(find_sentinels, (["61", "47", "999", "52", "999"], {"1": 3, "9": 2, "2": 1}, ["95", "99"]))]
     [{'999': 2}, {'9': 2}, {}]
@@ -55,7 +57,7 @@ def find_sentinels(
     sentinels -= between
     counts = cells if isinstance(cells, Mapping) else Counter(cell for cell in cells if cell in sentinels)
     for mark in sorted(sentinels, key=lambda mark: abs(SENTINELS[mark])):  # those near the others are ordinary numbers
-        if not _is_far(SENTINELS[mark], counts[mark], numbers):
+        if not _is_far(SENTINELS[mark], counts[mark], numbers, allows_gaps):
             numbers.add(SENTINELS[mark])
     return {mark: counts[mark] for mark in sorted(sentinels) if SENTINELS[mark] not in numbers}
 
@@ -65,7 +67,7 @@ def _is_between(mark: float, cells: Collection[str]) -> bool:
     return any(value < mark for value in numbers) and any(float(cell) > mark for cell in cells if number(cell))
 
 
-def _is_far(mark: float, count: int, numbers: Collection[float]) -> bool:
+def _is_far(mark: float, count: int, numbers: Collection[float], allows_gaps: bool) -> bool:
     """Return whether a code that occurs `count` times is far from all numbers."""
     low = min(numbers)
     high = max(numbers)
@@ -75,7 +77,8 @@ def _is_far(mark: float, count: int, numbers: Collection[float]) -> bool:
         return mark < -1 or (count > 1 and len(numbers) >= MANY)
     distance = mark - high
     if mark < 10:
-        return count > 1 and distance >= 3 and all(value % 1 == 0 for value in numbers)
+        are_answers = all(value % 1 == 0 for value in numbers) and (allows_gaps or len(numbers) == high - low + 1)
+        return count > 1 and distance >= 3 and are_answers
     if count == 1:
         return mark > 100 and distance > 3 * (high - low)
     return _stands_apart(distance, sorted(numbers))
@@ -105,7 +108,7 @@ def new_sentinels(cells: Set[str], column: DeclaredColumn) -> Collection[str]:
     replaced = {*map(reading, column.same)}
     return {
         sentinel
-        for sentinel in find_sentinels(dict.fromkeys({*known, *values}, 2))
+        for sentinel in find_sentinels(dict.fromkeys({*known, *values}, 2), allows_gaps=True)
         if sentinel in values and reading(sentinel) not in replaced
     }
 
@@ -133,10 +136,12 @@ def find_outlier(cells: Sequence[str], distinct: Collection[str]) -> tuple[str, 
     return None
 
 
-def with_sentinels(table: CellTable, roles: Roles, empty: Collection[str]) -> CellTable:
+def with_sentinels(table: CellTable, roles: Roles, settings: TableSettings) -> CellTable:
     """Record the missing-value codes of the used columns, with remarks on them and on outliers, by frequency."""
     sentinels_by_column = dict(table.no_answers)  # placeholder dates are recorded already
+    kept_codes: dict[str, list[str]] = {}
     rows_by_remark: dict[str, int] = {}
+    empty = settings.empty
     if not empty:  # then every cell is a value
         return table
     for name in dict.fromkeys((*roles.features, roles.label)):
@@ -148,10 +153,17 @@ def with_sentinels(table: CellTable, roles: Roles, empty: Collection[str]) -> Ce
             continue
         replaced = {*map(reading, roles.same.get(name, ()))}
         distinct = table.cells_with_value(name, empty)
-        sentinels = find_sentinels(cells, empty, distinct) if distinct & SENTINELS.keys() else {}
-        if sentinels := {sentinel: rows for sentinel, rows in sentinels.items() if reading(sentinel) not in replaced}:
+        suspects = find_sentinels(cells, empty, distinct, allows_gaps=True) if distinct & SENTINELS.keys() else {}
+        sentinels = suspects = {mark: rows for mark, rows in suspects.items() if reading(mark) not in replaced}
+        if suspects and ReadingRules(settings.reading).needs_consecutive_answers:
+            codes = find_sentinels(cells, empty, distinct).keys()
+            classes = {-1.0} if name == roles.label and settings.kind == "classes" else set()
+            sentinels = {mark: rows for mark, rows in suspects.items() if mark in codes and float(mark) not in classes}
+            kept_codes[name] = [mark for mark in suspects if mark not in sentinels]
+        if sentinels:
             sentinels_by_column[name] = {*sentinels}
-            rows_by_remark[_remark(name, sentinels, "numbers", "a number")] = sum(sentinels.values())
+            outcome = "these rows are left out" if name == roles.label else ""
+            rows_by_remark[_remark(name, sentinels, "numbers", "a number", outcome)] = sum(sentinels.values())
         elif (outlier := find_outlier(cells, distinct)) and reading(outlier[0]) not in replaced:
             cell, rows = outlier
             remark = (
@@ -160,15 +172,15 @@ def with_sentinels(table: CellTable, roles: Roles, empty: Collection[str]) -> Ce
             )
             rows_by_remark[remark] = rows
     warnings = sorted(rows_by_remark, key=lambda remark: -rows_by_remark[remark])
-    return replace(table, no_answers=sentinels_by_column, warnings=(*warnings, *table.warnings)) if warnings else table
+    return replace(table, no_answers=sentinels_by_column, kept_codes=kept_codes, warnings=(*warnings, *table.warnings))
 
 
-def _remark(name: str, rows_by_mark: Mapping[str, int], others: str, one: str) -> str:
+def _remark(name: str, rows_by_mark: Mapping[str, int], others: str, one: str, outcome: str = "") -> str:
     shown = " and ".join(f"{mark} in {rows:,} row{'s' * (rows > 1)}" for mark, rows in rows_by_mark.items())
     keys = ", ".join(f'{toml_key(mark)} = "{mark}"' for mark in rows_by_mark)
     return (
-        f"column {name!r} has {shown}, far from all other {others}: treated as missing; where it is {one}, set same = "
-        f"{{ {toml_key(name)} = {{ {keys} }} }}"
+        f"column {name!r} has {shown}, far from all other {others}: treated as missing{outcome and f', so {outcome}'}; "
+        f"where it is {one}, set same = {{ {toml_key(name)} = {{ {keys} }} }}"
     )
 
 

@@ -45,6 +45,22 @@ def test_the_likely_cause_is_named(tables, cause, tiny, run_in):
     assert cause in message
 
 
+@pytest.mark.parametrize(
+    ("loss", "has_learned"), [("mean_squared_error", False), (torch.nn.MSELoss(), False), ("huber", True)]
+)
+def test_only_a_model_that_fits_its_training_samples_overfits(loss, has_learned, tiny, run_in, tmp_path):
+    """The targets are far from 0, so the training loss falls a long way before it reaches that of their mean."""
+    x = np.linspace(-1, 1, 400)
+    y = 3 * x if has_learned else 6 + np.cos(40 * x)
+    test = {"x_test": x[:, None].astype(np.float32), "y_test": -y if has_learned else y}
+    data = features(tmp_path, y_train=y, targets="numbers", **test)
+    model, lr = {"loss": loss, "metrics": ["r_squared"]}, 0.3 if has_learned else 0.01
+    message = run_in(
+        tiny(data=data, model=model, training={"optimizer": {"lr": lr}}, federation={"rounds": 10})
+    ).message
+    assert ("overfit" in message, "no better than a constant's" in message) == (has_learned, not has_learned)
+
+
 def features(tmp_path, **arrays):
     np.savez(tmp_path / "own.npz", x_train=np.linspace(-1, 1, 400, dtype=np.float32)[:, None], **arrays)
     return {"dataset": {"name": "features", "path": str(tmp_path / "own.npz")}}

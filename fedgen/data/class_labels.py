@@ -1,0 +1,58 @@
+"""What all readers do with a `ClassLabel` of Hugging Face: its missing labels, and declarations that disagree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import combinations
+
+import numpy as np
+
+from fedgen.basics.amounts import quote_names
+from fedgen.basics.arrays import Array
+from fedgen.basics.notes import Topic
+from fedgen.contracts.dataset import Dataset, Places
+from fedgen.errors import SettingError
+
+MISSING_LABEL = -1
+"""The number by which a `ClassLabel` marks a sample without a label."""
+
+
+def check_labelled(where: str, is_labelled: Array) -> None:
+    """Raise SettingError if a split has samples, and none of them is labelled."""
+    if len(is_labelled) and not is_labelled.any():
+        raise SettingError(
+            f"{where}: all {len(is_labelled):,} samples have the label {MISSING_LABEL}, which a ClassLabel uses for a "
+            "missing one; leave this split out, or give one with labels, such as the validation set for testing"
+        )
+
+
+def warn_of_missing_labels(where: str, is_labelled: Array) -> Iterator[str]:
+    """Count the samples of a split that are left out, if there are any."""
+    if missing := int((~is_labelled).sum()):
+        yield Topic.UNUSED_DATA.warning(
+            f"{where}: {missing:,} of {len(is_labelled):,} samples have the label {MISSING_LABEL}, which a ClassLabel "
+            "uses for a missing one, and are left out; label them, or remove them with `filter`"
+        )
+
+
+def with_original_places(dataset: Dataset, is_labelled: Array) -> Dataset:
+    """Let index lists count the user's training samples, also those that were left out as not `is_labelled`."""
+    if is_labelled.all():
+        return dataset
+    positions, places = np.flatnonzero(is_labelled), dataset.places
+    numbers = positions if places is None else positions[places.numbers]
+    return replace(dataset, places=Places(numbers, len(is_labelled), is_random=places is not None))
+
+
+def warn_of_unrelated_classes(declarations: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Warn of two lists of equally many classes without a common name, unless a third one has names of both."""
+    lists = {frozenset(name.casefold() for name in names): names for names in declarations if names}
+    for one, other in combinations(lists, 2):
+        if len(one) == len(other) and not any(names & one and names & other for names in lists):
+            yield Topic.CLASSES.warning(
+                f"one data set declares the classes {quote_names(lists[one])}, and another "
+                f"{quote_names(lists[other])}, so they are all different classes; if they are the same, give them the "
+                "same names in both, and otherwise declare all classes in one"
+            )
+            return

@@ -1,0 +1,76 @@
+"""A Hugging Face data set from Python follows its `ClassLabel`, as texts do."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import Subset
+
+import fedgen
+from fedgen import Experiment
+from fedgen.federation import Federation
+
+pytestmark = pytest.mark.transformers
+datasets = pytest.importorskip("datasets", reason='pip install "fedgen[hub]" runs this test')
+
+LABELS = [0, -1, 2, 2] * 5
+
+
+def rows(labels=LABELS, names="abc"):
+    dataset = datasets.Dataset.from_dict({"x": [[float(row)] for row in range(len(labels))], "label": labels})
+    return dataset.cast_column("label", datasets.ClassLabel(names=[*names])) if names else dataset
+
+
+def build(train, test=None, model="logistic", data=(), **tables):
+    splits = {"train": train, **({} if test is None else {"test": test})}
+    data = {**splits, "clients": 2, "partition": "iid", "validation": 0.0, "standardise": False, **dict(data)}
+    return Experiment(data=data, model={"name": model}, runtime={"backend": "serial"}, **tables)
+
+
+@pytest.mark.parametrize("wrap", [lambda data: data, lambda data: Subset(data, range(20))], ids=["plain", "subset"])
+def test_missing_labels_are_left_out_and_index_lists_still_count_them(wrap):
+    federation = Federation(build(wrap(rows()), rows(), data={"partition": [[0, 1, 2], [3, 5, 19]]}))
+    data = federation.dataset
+    assert (data.classes, len(data.y), len(data.test_y)) == (("a", "c"), 15, 15)
+    assert [data.x[shard, 0].tolist() for shard in federation.shards] == [[0, 2], [3, 19]]
+    assert sum("5 of 20 samples have the label -1" in remark for remark in data.remarks) == 2
+
+
+def test_a_custom_loss_gets_no_missing_label():
+    def compute_loss(model, batch):
+        assert batch["label"].min() >= 0
+        return nn.functional.cross_entropy(model(batch["x"]), batch["label"])
+
+    train = rows().with_format("torch")
+    data = fedgen.load_data(build(train, train, nn.Linear(1, 3), training={"compute_loss": compute_loss}))
+    assert [int(sample["label"]) for sample in data.samples.read(data.x.tolist(), 0)] == [0, 2, 2] * 5
+
+
+def test_a_split_without_labels_is_refused():
+    with pytest.raises(fedgen.SettingError, match="split 'test': all 4 samples have the label -1"):
+        fedgen.load_data(build(rows(), rows([-1] * 4)))
+
+
+def test_minus_one_is_a_class_in_a_plain_column():
+    assert fedgen.load_data(build(rows(names=""))).classes == ("-1", "0", "2")
+
+
+def test_a_module_has_a_class_for_each_of_its_outputs():
+    data = fedgen.load_data(build(rows([0, 1] * 10), rows([1, 0]), nn.Linear(1, 3)))
+    assert (data.classes, data.test_y.tolist()) == (("a", "b", "c"), [1, 0])
+
+
+def test_an_image_classifier_is_matched_by_name():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"embedding_size": 4, "hidden_sizes": [4], "depths": [1]}
+    model = transformers.ResNetForImageClassification(
+        transformers.ResNetConfig(id2label=dict(enumerate("cxb")), **sizes)
+    )
+    images = rows([1, 2] * 4).map(lambda row: {"x": torch.full((3, 4, 4), row["x"][0] / 8)}).with_format("torch")
+    data = fedgen.load_data(build(images, images, model))
+    assert (data.classes, data.y.tolist()) == (("c", "x", "b"), [2, 0] * 4)
+
+
+def test_clients_with_unrelated_classes_get_a_warning():
+    data = fedgen.load_data(build({"north": rows([0, 1] * 5, "ab"), "south": rows([0, 1] * 5, "cd")}))
+    assert data.classes == tuple("abcd")
+    assert "'a', 'b', and another 'c', 'd'" in " ".join(data.remarks)
