@@ -36,13 +36,14 @@ class Plan:
         earlier: The records of the rounds before it, if the run is resumed.
         earlier_s: The seconds that the run has taken so far.
         run_id: A unique identifier, which stays the same when the run is resumed.
-        data: Lines that describe how a table was read; empty if the run is resumed.
+        data: The `data_summary`, and unless the run is resumed, a line on each column of a table.
         note: Sends a message to the user, through the `note` method of all observers.
         blocks_waiting: Returns the number of blocks of the current step without a result. Any thread may call it.
         round_s: The estimated seconds per round, from a trial of a few steps; 0 if unknown.
         usage: Returns this process's totals by Ray worker, and its time outside rounds. Any thread may call it.
         leading: The metric that `training.evaluate` puts first; empty without that function.
         in_per_cent: The metrics that a trial of that function has found to be in per cent, and not fractions.
+        data_summary: Lines that name the clients, test samples, classes and attackers of the user's data.
     """
 
     experiment: Experiment
@@ -59,6 +60,7 @@ class Plan:
     usage: Callable[[], ClusterUsage] = field(default=ClusterUsage, repr=False, compare=False)
     leading: str = ""
     in_per_cent: frozenset[str] = frozenset()
+    data_summary: tuple[str, ...] = ()
 
     @property
     def title(self) -> str:

@@ -93,6 +93,12 @@ def app_notes(run: RunFolder) -> list[str]:
     return [f"Note: {printable(note)}." for note in notes.values() if note not in run.warnings]
 
 
+def data_summary(run: RunFolder) -> list[str]:
+    """Return the lines on the clients, test samples, classes and attackers; none for runs that did not log them."""
+    logged = next((event.get("reason") for event in run.events if event.get("event") == "data_summary"), "")
+    return [*map(printable, str(logged).splitlines())]
+
+
 def metric_title(run: RunFolder, name: str) -> str:
     """Name a metric with its data split, unless an app has measured it on data that fedgen does not know."""
     return in_words(name) if _is_app(run) else metric_words(name)

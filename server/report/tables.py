@@ -178,7 +178,7 @@ def event_rows(run: RunFolder) -> list[tuple[str, str, str]]:
         kind = event.get("event", "event")
         if kind == "backend" or (kind in OUTCOMES and refuses_clients(event)):
             continue
-        if "about" in event:  # the header shows it
+        if "about" in event or kind == "data_summary":  # the header shows it
             continue
         words = _event_words(run, event)
         if kind == "bound_broken":

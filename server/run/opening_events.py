@@ -11,6 +11,7 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.data_summary import summarise_data
 from fedgen.files.atomic import write_json
 from fedgen.server.metric_directions import directions
 from fedgen.server.pools.pool import Usage
@@ -59,6 +60,8 @@ class Opening:
     def add_notes(self) -> None:
         if self.federation.engine_reason:
             self.add("engine", self.federation.engine_reason)
+        if not self._is_resumed and (summary := summarise_data(self.federation)):
+            self.add("data_summary", "\n".join(summary))
         if schema := self.federation.dataset.schema:
             self.add("data", f"{self.federation.dataset.name}: {schema.sentence}")
         for note in self._deployment.notes(self.federation, of_data=not self._is_resumed):
@@ -80,6 +83,8 @@ class Opening:
         """Log the events, start the observers, and show them what is new. `rounds` is the number that remain."""
         for event in self._events:
             journal.note(event)
+        summary = summarise_data(self.federation)
+        columns = () if self._is_resumed else self.federation.dataset.overview
         plan = Plan(
             experiment=self.federation.experiment,
             folder=self.folder,
@@ -90,13 +95,14 @@ class Opening:
             earlier=earlier,
             earlier_s=earlier_s,
             run_id=str(run_folder.read_object(self.folder / file_names.ENVIRONMENT).get("run_id")),
-            data=() if self._is_resumed else self._overview(),
+            data=(*summary, *(lines(columns, MOST_COLUMNS) if columns else ())),
+            data_summary=summary,
             round_s=self._deployment.round_s(self.federation, backend, rounds),
             usage=usage.totals,
         )
         observers.start(plan, journal)
         for event in self._events:
-            if event.event == "data":  # `Plan.data` says it
+            if event.event in ("data", "data_summary"):  # `Plan.data` says it
                 continue
             if event.event == "backend" and backend.name == "serial" and plan.round_s * rounds < LONG_S:
                 continue
@@ -105,12 +111,3 @@ class Opening:
             observers.note(reason if is_note else f"{event.event.replace('_', ' ')}: {reason}")
         for warning in logged_warnings(self.folder):  # those from before a resume
             observers.warn(warning)
-
-    def _overview(self) -> tuple[str, ...]:
-        data = self.federation.dataset
-        if not data.overview:
-            return ()
-        dropped = 0 if data.schema is None else data.schema.dropped
-        left_out = f"; {dropped:,} rows with missing values left out" if dropped else ""
-        title = f"{data.name}: {self._deployment.describe_samples(self.federation)}{left_out}"
-        return title, *lines(data.overview, MOST_COLUMNS)

@@ -15,7 +15,7 @@ from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
 from fedgen.server.screen.study_view import SUCCESSFUL_STATES, StudyTally, StudyView
 from fedgen.server.screen.view_base import Clock
-from fedgen.server.study.execution.messages import Ended, Progress, RunEvent, TerminalMessage
+from fedgen.server.study.execution.messages import DataSummary, Ended, Progress, RunEvent, TerminalMessage
 from fedgen.server.study.study import Study
 
 KEPT_OUTPUT_LINES = 20
@@ -35,6 +35,10 @@ def show_message(view: StudyView, message: Progress | RunEvent | TerminalMessage
             view.progress(message.name, message.done, message.rounds, message.metric)
         case RunEvent():
             view.on_run_event(message.name, message.what)
+        case DataSummary():
+            first, *others = message.text.splitlines()
+            for line in (f"{message.name}: {first}", *(f"  {line}" for line in others)):
+                view.note(line)
         case TerminalMessage():
             _show_lines(view, message)
         case Ended():

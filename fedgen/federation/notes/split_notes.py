@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fedgen.basics.notes import Note, Topic
+from fedgen.basics.published_names import is_pretrained
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.experiment import has_splits_as_keys
@@ -56,6 +57,12 @@ def random_test_note(federation: Federation) -> str:
         f"overlap, as the windows of a time series do; in that case, {remedy}",
         Topic.RANDOM_SPLIT,
     )
+
+
+def reads_own_data(federation: Federation) -> bool:
+    """Return whether the samples are the user's: from their files, from Python or from the Hub."""
+    reader = _reader_name(federation)
+    return reader in READERS or names_custom_code(reader) or is_pretrained(reader)
 
 
 def _reader_name(federation: Federation) -> str:

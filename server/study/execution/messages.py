@@ -68,6 +68,11 @@ class RunWarning:
     warning: WarningNote
 
 
+@dataclass(frozen=True)
+class DataSummary(TerminalMessage):
+    """How a run has read the user's data. A study shows only that of its first run."""
+
+
 RunMessage = Progress | RunEvent | RunWarning | TerminalMessage | Ended
 
 
@@ -90,6 +95,8 @@ class MessageSender(Observer):
     def start(self, plan: Plan) -> None:
         self.rounds = plan.rounds
         self._leading_metric = plan.leading
+        if plan.data_summary:
+            self.connection.send(DataSummary(self.name, "\n".join(plan.data_summary)))
         done = max(plan.first_round, 0)  # setup rounds have negative numbers
         self.connection.send(Progress(self.name, done, plan.rounds))
 

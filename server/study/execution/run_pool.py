@@ -25,7 +25,7 @@ from fedgen.server.study.execution.broken_forks import ForkExaminer
 from fedgen.server.study.execution.cluster_capacity import RunSize, measure_run
 from fedgen.server.study.execution.cluster_watch import DEMAND_NOTE, ClusterWatch
 from fedgen.server.study.execution.job_delivery import POLL_INTERVAL_S, may_use_ray, verify_custom_code, with_snapshot
-from fedgen.server.study.execution.messages import TOPICS_OF_ALL_RUNS, Ended, RunMessage, TerminalMessage
+from fedgen.server.study.execution.messages import TOPICS_OF_ALL_RUNS, DataSummary, Ended, RunMessage, TerminalMessage
 from fedgen.server.study.execution.pool_process import PoolProcess
 from fedgen.server.study.execution.process_loop import ProcessCall, RunJob
 
@@ -46,6 +46,7 @@ class RunPool:
         self.at_once = min(at_once, len(jobs))
         self.listener = listener
         self._shown_notes: set[str] = set()
+        self._has_shown_data = False
         self._cluster: ClusterWatch | None = None
 
         # Stops and failures.
@@ -121,6 +122,10 @@ class RunPool:
             self._on_death(member, job)
         elif isinstance(message, Ended):
             self._on_run_ended(member, message)
+        elif isinstance(message, DataSummary):
+            if not self._has_shown_data:
+                self.listener(message)
+            self._has_shown_data = True
         elif isinstance(message, TerminalMessage) and topic_of(message.text) in TOPICS_OF_ALL_RUNS:
             self._note_once(job, message.text)
         else:

@@ -15,6 +15,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.data_summary import summarise_data
 from fedgen.federation.samples import load_dataset, reusing_data
 from fedgen.server.exports import standalone
 from fedgen.server.exports.export_model import export_model
@@ -179,10 +180,10 @@ def test_built_in_models_and_stored_runs_keep_their_numbering(net, reading):
     assert (dataset.classes, dataset.y.unique().tolist()) == (("0", "1", "3"), [0, 1, 2])
 
 
-def test_a_file_is_renumbered_with_a_note(tmp_path):
+def test_a_file_is_renumbered_and_the_summary_says_how(tmp_path):
     np.savez(tmp_path / "data.npz", x_train=X.numpy(), y_train=labelled(1, 2, 4).numpy())
     data = {"dataset": {"name": "features", "path": str(tmp_path / "data.npz")}}
-    assert "2 for 4" in load_dataset(Experiment(data=data, model=linear(5))).dataset.remarks[-1]
+    assert "outputs: 1, 2, 4" in summarise_data(Federation(Experiment(data=data | {"clients": 2}, model=linear(5))))[2]
 
 
 def test_runs_that_share_data_get_the_labels_of_their_own_model():

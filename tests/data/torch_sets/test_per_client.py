@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
+from fedgen.federation.notes.data_summary import summarise_data
 from fedgen.federation.samples import load_dataset
 from fedgen.server.store.pickled_objects import dumps
 
@@ -61,25 +62,26 @@ def test_clients_validation_and_local_test_sets_follow_from_the_keys():
 @pytest.mark.parametrize(
     ("data", "clients", "noted"),
     [
-        ({"north": part(1), "south": part(2)}, {"north": [1], "south": [2]}, "'south'"),
-        ([part(1), part(2), Stream()], {"0": [1], "1": [2], "2": [7]}, "one for each client"),
+        ({"north": part(1), "south": part(2)}, {"north": [1], "south": [2]}, "south ("),
+        ([part(1), part(2), Stream()], {"0": [1], "1": [2], "2": [7]}, "3 clients"),
     ],
 )
 def test_without_a_test_set_every_client_holds_out_a_fraction(data, clients, noted):
     federation = federation_of(data)
     assert of_clients(federation) == clients
     assert marks(federation.dataset.test_x) == [mark for (mark,) in clients.values()]
-    assert any(noted in note for note in notes(federation))
+    assert noted in summarise_data(federation)[0]
 
 
 @pytest.mark.parametrize(
-    ("reading", "test", "validation", "samples", "noted"), [(5, [3], 2, 18, "'val' is the"), (4, [1, 2], 10, 16, "20%")]
+    ("reading", "test", "validation", "samples", "noted"),
+    [(5, [3], 2, 18, "set 'val'"), (4, [1, 2], 10, 16, "at random")],
 )
 def test_without_a_test_set_val_is_the_test_set(reading, test, validation, samples, noted):
     federation = federation_of({"train": [part(1), part(2)], "val": part(3)}, {"name": given, "reading": reading})
     assert marks(federation.dataset.test_x) == test
     assert (len(federation.validation_indices), int(federation.counts.sum())) == (validation, samples)
-    assert any(noted in note for note in notes(federation))
+    assert noted in summarise_data(federation)[1]
 
 
 @pytest.mark.parametrize("sample", [tuple, list, lambda pair: {"x": pair[0], "label": pair[1]}])

@@ -576,9 +576,9 @@ def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_pa
         sites.write(tmp_path / f"{name}.csv", rows)
     joined(MemoryTransport({name: sites.site(tmp_path, name, data=f"{name}.csv") for name in sites.NAMES}))
     watching = Observer()
-    watching.start = lambda plan: titles.append(plan.data[0])
+    watching.start = lambda plan: titles.extend(plan.data[:2])
     run(experiment(federation={"rounds": 1}, runtime={"sites": str(file)}), tmp_path / "sites", observers=[watching])
-    assert titles == ["test: 60 test samples"]
+    assert titles == [f"test: {len(sites.NAMES)} sites: {', '.join(sites.NAMES)}", "60 test samples at the server"]
 
 
 def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: Path) -> None:
