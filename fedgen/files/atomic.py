@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from uuid import uuid4
 
 from safetensors import SafetensorError
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError, SettingError
+from fedgen.files.shared.outages import (
+    OUTAGE_ADVICE,
+    WriteInterrupted,
+    is_folder,
+    is_passing,
+    with_retries,
+)
+from fedgen.files.shared.ownership import check_owner
+
+UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EXDEV)
+"""The errors of a file system that lacks an operation."""
+
+NEEDED_OPERATIONS = "use a file system that can append to files and rename them"
 
 
 class Unwritable(FedgenError):
-    """A file of a run cannot be written: full disk or quota, read-only or missing folder."""
+    """A file of a run cannot be written: full disk or quota, read-only or missing folder, or an outage."""
+
+
+class _UnwritableForNow(Unwritable, WriteInterrupted):
+    """An outage has hit `atomic_path`."""
 
 
 def check_new(path: Path, suffixes: Collection[str], what: str) -> None:
@@ -34,10 +53,21 @@ def writing(path: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, SafetensorError) as error:
-        why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-        raise Unwritable(
-            f"{path} cannot be written: {why}; free some disk space, or let this user write to {path.parent}"
-        ) from error
+        raise Unwritable(_describe_failure(path, error)) from error
+
+
+def _describe_failure(path: Path, error: Exception) -> str:
+    number = error.errno if isinstance(error, OSError) else None
+    if is_passing(error):
+        advice = OUTAGE_ADVICE
+    elif number in UNSUPPORTED:
+        advice = NEEDED_OPERATIONS
+    elif number == errno.EPERM:  # which is also how some mounted buckets refuse to change a file
+        advice = f"let this user write to {path.parent}, or {NEEDED_OPERATIONS}"
+    else:
+        advice = f"free some disk space, or let this user write to {path.parent}"
+    why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    return f"{path} cannot be written: {why}; {advice}"
 
 
 def is_read_only(path: Path) -> bool:
@@ -51,23 +81,32 @@ def sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if not (error.errno in UNSUPPORTED and is_folder(path)):  # some shared file systems cannot sync a folder
+            raise
     finally:
         os.close(descriptor)
 
 
 @contextmanager
 def atomic_path(path: Path, synced: bool = False) -> Iterator[Path]:
-    """Yield a temporary file that atomically replaces `path` on success, and with `synced` is flushed to disk."""
-    scratch = path.with_name(f"{path.name}.{os.getpid()}.tmp")
+    """Yield a temporary file that atomically replaces `path` on success, and with `synced` is flushed to disk.
+
+    Raises Unwritable, after which `with_retries` repeats the whole block if the error may pass.
+    """
+    scratch = path.with_name(f"{path.name}.{uuid4().hex[:8]}.tmp")  # processes on two hosts may have the same id
     try:
-        with writing(path):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            yield scratch
-            if synced:
-                sync(scratch)
-            scratch.replace(path)
-            if synced:
-                sync(path.parent)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        yield scratch
+        if synced:
+            sync(scratch)
+        check_owner(path)
+        scratch.replace(path)
+        if synced:
+            sync(path.parent)
+    except (OSError, SafetensorError) as error:
+        check_owner(path)  # a newer job may have deleted the temporary file
+        raise (_UnwritableForNow if is_passing(error) else Unwritable)(_describe_failure(path, error)) from error
     finally:
         with suppress(OSError):
             scratch.unlink(missing_ok=True)
@@ -75,8 +114,17 @@ def atomic_path(path: Path, synced: bool = False) -> Iterator[Path]:
 
 def write_text(path: Path, text: str) -> None:
     """Write a text atomically. Unencodable characters, such as surrogates of a file name, become "?"."""
-    with atomic_path(path) as scratch:
-        scratch.write_text(text, "utf-8", errors="replace")
+    write_bytes(path, text.encode("utf-8", errors="replace"))
+
+
+def write_bytes(path: Path, contents: bytes) -> None:
+    """Write a file atomically, and again after an error that may pass."""
+
+    def write() -> None:
+        with atomic_path(path) as scratch:
+            scratch.write_bytes(contents)
+
+    with_retries(write)
 
 
 def write_json(path: Path, value: Json) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sqlite3
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,18 +20,29 @@ class DiskCache:
     path: Path
     _connection: sqlite3.Connection | None = None
     _process: int = 0
+    _cannot_lock: bool = False
 
     def get(self, key: bytes) -> bytes | None:
-        with suppress(sqlite3.Error, OSError):
+        with self._ignoring_failure():
             row = self._connect().execute("SELECT value FROM shelf WHERE key = ?", (key,)).fetchone()
             return None if row is None else bytes(row[0])
         return None
 
     def keep(self, key: bytes, value: bytes) -> None:
-        with suppress(sqlite3.Error, OSError):
+        with self._ignoring_failure():
             self._connect().execute("INSERT OR IGNORE INTO shelf VALUES (?, ?)", (key, value))
 
+    @contextmanager
+    def _ignoring_failure(self) -> Iterator[None]:
+        """Also give the cache up after one timeout: on NFS without locks, every call would wait that long."""
+        try:
+            yield
+        except (sqlite3.Error, OSError) as error:
+            self._cannot_lock |= getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
+
     def _connect(self) -> sqlite3.Connection:
+        if self._cannot_lock:
+            raise BlockingIOError(f"{self.path} cannot be locked")
         if self._connection is None or self._process != os.getpid():  # a fork needs its own
             if is_read_only(self.path):
                 raise PermissionError(f"{self.path} is read-only")

@@ -5,7 +5,9 @@ from __future__ import annotations
 import filecmp
 import glob
 import os
-from pathlib import Path
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Annotated
 from unicodedata import normalize
 
@@ -13,6 +15,13 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    exists,
+    if_permitted,
+    is_file,
+    is_folder,
+    list_folder,
+)
 from fedgen.files.workbook import file_of
 from fedgen.old_names import old_functions
 
@@ -20,9 +29,13 @@ from fedgen.old_names import old_functions
 def files_below(folder: Path) -> list[Path]:
     """Return the sorted files of a folder and its subfolders, following symbolic links."""
     files: list[Path] = []
-    for place, folders, names in os.walk(folder, followlinks=True):
-        folders[:] = [name for name in folders if not _leads_back(Path(place, name), folder)]
-        files += [path for name in names if (path := Path(place, name)).is_file()]
+    waiting = [folder]
+    while waiting:
+        for path in if_permitted(partial(list_folder, waiting.pop()), default=[]):
+            if is_file(path):
+                files.append(path)
+            elif is_folder(path) and not _leads_back(path, folder):
+                waiting.append(path)
     return sorted(files)
 
 
@@ -81,10 +94,26 @@ def expand_pattern(folder: Path, name: str, key: str) -> list[str]:
     if not any(sign in name for sign in "*?[") or any(_find_existing(each / own) for each in folders):
         return []
     for each in folders:
-        matches = glob.glob(str(own), root_dir=each, recursive=True)
-        if files := sorted(match for match in matches if (each / match).is_file()):
+        matches = _glob(each, PurePath(), own.parts)
+        if files := sorted(str(match) for match in matches if is_file(each / match)):
             return files
     raise SettingError(f"{key} = {name!r} matches no file; looked in {', '.join(map(str, folders))}; correct {key}")
+
+
+def _glob(root: Path, found: PurePath, parts: tuple[str, ...]) -> Iterator[PurePath]:
+    """Yield the paths below `found` that may match, like `glob.glob`, which takes an outage for an empty folder."""
+    if not parts:
+        yield found
+    elif not glob.has_magic(parts[0]):
+        yield from _glob(root, found / parts[0], parts[1:])
+    else:
+        pattern, rest = parts[0], parts[1:]
+        if pattern == "**":  # any number of folders
+            yield from _glob(root, found, rest)
+            rest = parts
+        for path in if_permitted(partial(list_folder, root / found, pattern), default=[]):
+            if pattern.startswith(".") or not path.name.startswith("."):
+                yield from _glob(root, found / path.name, rest)
 
 
 def _search_folders(folder: Path) -> list[Path]:
@@ -93,7 +122,7 @@ def _search_folders(folder: Path) -> list[Path]:
 
 def _find_existing(place: Path) -> Path | None:
     """Return the path if it exists, or else one that differs only in Unicode normalisation, as on macOS."""
-    if file_of(place).exists():
+    if exists(file_of(place)):
         return place
     if place.name.isascii() or not place.parent.is_dir():
         return None

@@ -11,6 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    with_retries,
+)
 
 MOST_BYTES = 1 << 30
 """The maximum size of a text file, also after decompression."""
@@ -119,12 +122,16 @@ def encoding_of(start: bytes, path: Path) -> str:
 
 
 def _bytes(path: Path) -> bytes:
-    try:
+    def read() -> bytes:
         with path.open("rb") as file:
             raw = file.read(MOST_BYTES + 1)
-        if raw.startswith(GZIP):
-            with gzip.open(path) as packed:
-                raw = packed.read(MOST_BYTES + 1)
+        if not raw.startswith(GZIP):
+            return raw
+        with gzip.open(path) as packed:
+            return packed.read(MOST_BYTES + 1)
+
+    try:
+        raw = with_retries(read)
     except FileNotFoundError as error:
         raise SettingError(f"{path} does not exist") from error
     except (OSError, EOFError, zlib.error) as error:

@@ -10,6 +10,10 @@ from statistics import fmean
 
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import meant_by
+from fedgen.files.shared.outages import (
+    Unavailable,
+    is_file,
+)
 from fedgen.server.compare.runs import NOT_BEGUN, REFUSED
 from fedgen.server.formatting import (
     STATE_MARKS,
@@ -69,12 +73,15 @@ def _metrics(run: StoredRun, by: str) -> Mapping[str, float | str | None]:
 def _line(path: Path, folder: Path, by: str) -> tuple[str, str, str] | None:
     """Return (state, name, summary) of a run or study, or None if the path is neither."""
     name = str(path) if path == folder else str(path.relative_to(folder))
-    if (path / STUDY).is_file():
-        return "study", printable(name), _study(path)
-    if not (path / RESOLVED).is_file():
-        return None
-    run = StoredRun(path)
-    return f"{STATE_MARKS.get(run.state, '■')} {run.state}", printable(name), _describe(run, by)
+    try:
+        if is_file(path / STUDY):
+            return "study", printable(name), _study(path)
+        if not is_file(path / RESOLVED):
+            return None
+        run = StoredRun(path)
+        return f"{STATE_MARKS.get(run.state, '■')} {run.state}", printable(name), _describe(run, by)
+    except Unavailable as error:
+        return "unreadable", printable(name), printable(str(error))
 
 
 def _study(folder: Path) -> str:

@@ -10,6 +10,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from fedgen.files.keys import get, put
+from fedgen.files.shared.outages import (
+    is_file,
+)
 from fedgen.server.compare.differences import (
     SEED,
     Config,
@@ -28,7 +31,7 @@ from fedgen.server.store.stored_run import Index
 
 def placeholder_runs(index: Index, runs: Sequence[Run]) -> list[Run]:
     """Return the planned runs of a study that were refused or have not begun, given all `runs` that have."""
-    missing = [folder.name for folder in index.folders if not (folder / RESOLVED).is_file()]
+    missing = [folder.name for folder in index.folders if not is_file(folder / RESOLVED)]
     if not missing:
         return []
     runs_folder = (index.folder / RUNS).resolve()

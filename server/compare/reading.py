@@ -16,6 +16,9 @@ from statistics import fmean
 
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
+from fedgen.files.shared.outages import (
+    is_file,
+)
 from fedgen.server.compare.differences import complete_settings, result_affecting_settings, unset_other_modes
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
@@ -28,7 +31,7 @@ from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.logs import OF_LAST_ROUND
-from fedgen.server.store.moved_data import find_moves, with_paths
+from fedgen.server.store.moved_project import find_moves, with_paths
 from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
@@ -44,7 +47,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     studies: dict[Path, Index] = {}
     current: set[Path] = set()
     for folder in folders:
-        is_run = (folder / RESOLVED).is_file()
+        is_run = is_file(folder / RESOLVED)
         indexes = [] if is_run else studies_below(folder)
         planned = [path for index in indexes for path in index.folders]
         begun = [folder] if is_run else _runs_below(folder, planned)
@@ -65,14 +68,16 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
 def studies_below(folder: Path) -> list[Index]:
     """Return the studies below a folder, and the study whose runs the folder holds, if any."""
     studies = {path.parent for path in folder.glob(f"**/{STUDY}")}
-    if folder.resolve().name == RUNS and (folder.resolve().parent / STUDY).is_file():
+    if is_file(folder / STUDY):  # `glob` takes an outage for an empty folder
+        studies.add(folder)
+    if folder.resolve().name == RUNS and is_file(folder.resolve().parent / STUDY):
         studies.add(folder.parent if folder.name == RUNS else folder.resolve().parent)
     return [Index.read(study) for study in sorted(studies)]
 
 
 def study_in(folders: Sequence[Path]) -> Index | None:
     """Return the index of the study that these folders are, or hold in the parts of a job array; else None."""
-    if len(folders) == 1 and (folders[0] / STUDY).is_file():
+    if len(folders) == 1 and is_file(folders[0] / STUDY):
         return Index.read(folders[0])
     parts: list[Index] = []
     for folder in folders:
@@ -100,6 +105,7 @@ def _is_runs_folder(folder: Path, study: Index) -> bool:
 def _runs_below(folder: Path, planned: Sequence[Path]) -> list[Path]:
     """Return the run folders below a folder, beginning with the `planned` ones in their order."""
     begun = {file.parent for file in folder.glob(f"**/{RESOLVED}") if not is_superseded(file, folder)}
+    begun.update(path for path in planned if path.is_relative_to(folder) and is_file(path / RESOLVED))
     return [path for path in planned if path in begun] + sorted(begun.difference(planned))
 
 

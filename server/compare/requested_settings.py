@@ -7,6 +7,9 @@ import tomllib
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import (
+    read_utf8,
+)
 from fedgen.server.store.file_names import EXPERIMENT
 from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
 from fedgen.settings.choice import name_of
@@ -25,9 +28,9 @@ def automatic_settings(run: StoredRun) -> frozenset[str]:
 
 
 def _read_written(run: StoredRun) -> Table:
-    """Return the experiment as it was written, or {} if that cannot be read."""
+    """Return the experiment as it was written, or {} if it is missing or damaged."""
     try:
-        return tomllib.loads((run.folder / EXPERIMENT).read_text("utf-8"))
+        return tomllib.loads(read_utf8(run.folder / EXPERIMENT))
     except (OSError, ValueError):
         return {}
 

@@ -129,13 +129,16 @@ def _disk() -> Iterator[Finding]:
 
 def _locks() -> Iterator[Finding]:
     folder = _runs()
-    fix = ""
+    description, fix = str(folder), ""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError:
+                description += ", without file locks: a second job takes a run over, and running runs show as killed"
     except OSError as error:
-        fix = f"a run writes its folder there, and locks it ({error.strerror}); use --out elsewhere"
-    yield _finding("folder of runs", str(folder), fix)
+        fix = f"a run writes its folder there ({error.strerror}); use --out elsewhere"
+    yield _finding("folder of runs", description, fix)
 
 
 def _loopback() -> Iterator[Finding]:

@@ -103,7 +103,7 @@ def _has_asked_for_aggregate(inbox: Inbox) -> bool:
     return has_tried_derived_values or _count_aggregates(inbox) > 0
 
 
-def _expected_ledger(federation: Federation, ledger: Ledger, round: int, attempts: int) -> Ledger:
+def expected_ledger(federation: Federation, ledger: Ledger, round: int, attempts: int) -> Ledger:
     """Return the ledger after so many attempts of an exchange, assuming that no client fails."""
     method = federation.method
     has_own_sampling = bool(federation.experiment.resampled_by)  # such as a selection strategy
@@ -123,7 +123,7 @@ def explain_overspending(federation: Federation, ledger: Ledger, round: int, att
     privacy = federation.experiment.privacy
     if privacy.budget == inf:
         return ""
-    expected = _expected_ledger(federation, ledger, round, attempts)
+    expected = expected_ledger(federation, ledger, round, attempts)
     unit = privacy.unit
     has_target_epsilon = privacy.epsilon is not None
     if not has_target_epsilon and all(cost.unit == "sample" for cost in expected.paid):
@@ -139,13 +139,16 @@ def explain_overspending(federation: Federation, ledger: Ledger, round: int, att
     )
 
 
-def draws_noise(federation: Federation, round: int) -> bool:
-    """Return whether repeating this exchange would draw new noise. Sites repeat their stored answers."""
+def repeats_noise(federation: Federation) -> bool:
+    """Return whether a repeated exchange has the same noise. Sites repeat their stored answers."""
     is_noise_added_by_server = federation.privacy_mechanism.linear  # only central noise needs a linear rule
     is_noise_added_by_sites = federation.experiment.cross_silo and not is_noise_added_by_server
-    if federation.run_info.repeatable_noise or is_noise_added_by_sites:
-        return False
-    return _has_mechanism(federation) or bool(federation.method.planned(round))
+    return federation.run_info.repeatable_noise or is_noise_added_by_sites
+
+
+def draws_noise(federation: Federation, round: int) -> bool:
+    """Return whether repeating this exchange would draw new noise."""
+    return not repeats_noise(federation) and (_has_mechanism(federation) or bool(federation.method.planned(round)))
 
 
 def _is_setup(round: int) -> bool:

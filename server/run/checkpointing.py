@@ -7,27 +7,37 @@ from pathlib import Path
 from time import monotonic
 
 from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.remote_tensors import move_tensor
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import HOST
+from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, Usage
 from fedgen.server.run.best_round import BestModel, stopping_of
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.resuming.lost_releases import LostReleases
 from fedgen.server.run.resuming.run_record import tries_before, write_privacy
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
-from fedgen.server.store.logs import Journal, each_event, offsets_with_ending, read_rounds, truncate
+from fedgen.server.store.logs import Journal, check_lengths, each_event, offsets_with_ending, read_rounds, truncate
 from fedgen.tracking.record import RoundRecord
+
+RELEASED_AGAIN = Topic.PRIVACY_COST.warning(
+    "rounds whose checkpoints are lost are sent again with new noise. Both releases count, so epsilon is larger than "
+    "planned"
+)
 
 
 class Recovery:
     """Saves and restores a run, and holds the state that must be rewound together with a checkpoint.
 
     `began` is a value of `monotonic()`. `failed_blocks` maps (round, block) to the reason why it failed after the
-    checkpoint, and must fail again. `earlier_rounds` and `unlogged_items` are those of the checkpoint last loaded.
+    checkpoint, and must fail again. `earlier_rounds`, `unlogged_items` and `warnings` concern the checkpoint last
+    loaded.
     """
 
     def __init__(
@@ -49,6 +59,8 @@ class Recovery:
         self.usage = Usage()
         self.interrupt = interrupt
         self.is_from_checkpoint = False
+        self.warnings: list[WarningNote] = []
+        self._lost_count = 0
         self._began = began
         self._earlier_seconds = 0.0
         self._saved: int | None = None  # the round of the last checkpoint that this process has written
@@ -65,10 +77,19 @@ class Recovery:
         state = {name: move_tensor(value, value.device) for name, value in made.items()}
         return RunState(-self.federation.method.setup_rounds, state, ClientStore(self.folder / file_names.CHECKPOINTS))
 
-    def restore(self) -> tuple[RunState, Sequence[str]]:
-        """Load the newest valid checkpoint and truncate the logs to it. Also return the problems of newer ones."""
-        loaded = checkpoint.load_newest(self.folder, mapped=self.on_ray)
-        run_state = self._rewind(loaded, self._truncate_logs)
+    def restore(self, before_writing: Callable[[int], None]) -> tuple[RunState, Sequence[str]]:
+        """Load the newest valid checkpoint and truncate the logs to it. Also return the problems of newer ones.
+
+        `before_writing` gets the checkpoint's round, once it is certain that the run can continue from there.
+        """
+        checkpoints = checkpoint.newest_first(self.folder)
+        loaded, records = self._read(mapped=self.on_ray)
+        if loaded is None:
+            LostReleases.find(self.folder, self.federation, None, records).check_restart(self.folder, self.federation)
+        before_writing(self._next_round(loaded))
+        if checkpoint.newest_first(self.folder) != checkpoints:  # an older job has gone on until it was taken over
+            loaded, records = self._read(mapped=self.on_ray)
+        run_state = self._rewind(loaded, records, self._truncate_logs)
         if loaded is None:
             return run_state, ()
         self.is_from_checkpoint = True
@@ -80,14 +101,38 @@ class Recovery:
         has_checkpoint = any(offsets.values())
         truncate(self.folder, offsets_with_ending(self.folder, offsets) if has_checkpoint else offsets)
 
-    def _rewind(self, loaded: checkpoint.Loaded | None, cut_logs: Callable[[dict[str, int]], None]) -> RunState:
-        """Return a checkpoint's run state, or the initial one, and rewind logs, early stopping and the best round."""
-        run_state = self.initial_state() if loaded is None else self._to_device(loaded[0])
+    def _next_round(self, loaded: checkpoint.Loaded | None) -> int:
+        return -self.federation.method.setup_rounds if loaded is None else loaded[0].round
+
+    def _read(self, mapped: bool) -> tuple[checkpoint.Loaded | None, list[RoundRecord]]:
+        """Return the newest valid checkpoint and the logged rounds, and note the blocks that have failed since."""
+        loaded = checkpoint.load_newest(self.folder, mapped=mapped)
         records = read_rounds(self.folder)
-        repeated_rounds = {record.round for record in records if record.round >= run_state.round}
+        repeated_rounds = {record.round for record in records if record.round >= self._next_round(loaded)}
         for event in each_event(self.folder, "block_failed"):
             if event["round"] in repeated_rounds:
                 self.failed_blocks[event["round"], event["block"]] = event["reason"]
+        if loaded is not None:
+            check_lengths(self.folder, loaded[1].offsets)
+        return loaded, records
+
+    def _charge_lost_releases(self, run_state: RunState, lost: LostReleases) -> None:
+        """Record the releases that follow a checkpoint, before the logs that show them are cut."""
+        self._lost_count = len(lost.rounds)
+        if lost.has_grown:
+            run_state.ledger = lost.ledger
+            tries = tries_before(self.folder, run_state.round)
+            begun = (run_state.round, tries) if tries else None
+            write_privacy(self.folder, self.federation, lost.ledger, begun, [[*each] for each in lost.rounds])
+            self.warnings.append(RELEASED_AGAIN)
+
+    def _rewind(
+        self, loaded: checkpoint.Loaded | None, records: list[RoundRecord], cut_logs: Callable[[dict[str, int]], None]
+    ) -> RunState:
+        """Return a checkpoint's run state, or the initial one, and rewind logs, early stopping and the best round."""
+        run_state = self.initial_state() if loaded is None else self._to_device(loaded[0])
+        self.warnings = [_starts_again(len(records))] if loaded is None and records else []
+        self._charge_lost_releases(run_state, LostReleases.find(self.folder, self.federation, loaded, records))
         cut_logs({file_names.METRICS: 0, file_names.EVENTS: 0} if loaded is None else loaded[1].offsets)
 
         self.earlier_rounds = tuple(record for record in records if record.round < run_state.round)
@@ -107,7 +152,11 @@ class Recovery:
 
     def roll_back(self, run_state: RunState, journal: Journal) -> None:
         """Return to the newest checkpoint, because part of the run state was lost with a node."""
-        vars(run_state).update(vars(self._rewind(checkpoint.load_newest(self.folder, mapped=True), journal.rewind)))
+        check_owner(self.folder)
+        loaded, records = self._read(mapped=True)
+        vars(run_state).update(vars(self._rewind(loaded, records, journal.rewind)))
+        if RELEASED_AGAIN in self.warnings:
+            journal.event("note", reason=RELEASED_AGAIN)
         journal.unlogged_items = list(self.unlogged_items)
 
     def retrieve(self, run_state: RunState, journal: Journal) -> None:
@@ -135,7 +184,9 @@ class Recovery:
             if self.federation.learner.device != HOST:
                 run_state.on_host = run_state.host_names()
             self.best.write(run_state, final=False)
-            facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds(), journal.unlogged_items)
+            facts = checkpoint.CheckpointInfo(
+                journal.sync(), self._identity, self.seconds(), journal.unlogged_items, self._lost_count
+            )
             checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)
         self._saved = run_state.round
         tries = tries_before(self.folder, run_state.round)  # of an exchange that this process gives up
@@ -151,3 +202,10 @@ class Recovery:
     def seconds(self) -> float:
         """Return the wall time of the run, including that before a resume."""
         return round(self._earlier_seconds + monotonic() - self._began, 3)
+
+
+def _starts_again(logged_rounds: int) -> WarningNote:
+    return Topic.LOST_FILES.warning(
+        f"the run has logged {format_count(logged_rounds, 'round')}, but has no checkpoint, so it starts again from "
+        "the beginning"
+    )

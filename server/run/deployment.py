@@ -18,7 +18,7 @@ from fedgen.federation.data.sample_checks import check_test_categories
 from fedgen.federation.notes.collect import notes
 from fedgen.federation.notes.function_notes import model_on_cpu_notes
 from fedgen.federation.setup.privacy_setup import check_schema_declared
-from fedgen.files.atomic import atomic_path
+from fedgen.files.atomic import write_bytes
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster
@@ -97,8 +97,8 @@ class Deployment:
         """Record in a new run folder who the participants are."""
         if federation.method_traits.own_data:
             return
-        with atomic_path(folder / file_names.SHARDS) as scratch:
-            scratch.write_bytes(packed_lists(federation.client_split.whole, federation.owners, federation.dataset))
+        shards = packed_lists(federation.client_split.whole, federation.owners, federation.dataset)
+        write_bytes(folder / file_names.SHARDS, shards)
 
     def describe_samples(self, federation: Federation) -> str:
         return f"{len(federation.dataset.y):,} training and {len(federation.dataset.test_y):,} test samples"

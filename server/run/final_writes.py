@@ -12,6 +12,9 @@ from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.federation import Federation
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
+from fedgen.files.shared.outages import (
+    Unavailable,
+)
 from fedgen.server.rounds.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.checkpointing import Recovery
 from fedgen.server.run.notes.after_training import (
@@ -64,7 +67,7 @@ def finish(
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
             result = replace(result, report=try_report(folder, observers))
-    except (Unwritable, Unreadable) as error:
+    except (Unwritable, Unreadable, Unavailable) as error:
         first = message if state == "failed" else _with_remedy(recovery, "failed", str(error))
         result = FinalEvaluation(_result(recovery, run_state, "failed", first)).result
         with suppress(Unwritable):

@@ -29,6 +29,12 @@ from fedgen.custom.tracebacks import Trace, describe_exception, place_of, trace_
 from fedgen.errors import GPU_ASSERTION, FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
+from fedgen.files.shared.outages import (
+    OUTAGE_ADVICE,
+    Unavailable,
+    is_passing,
+)
+from fedgen.files.shared.ownership import TakenOver
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import free_heap
@@ -144,9 +150,11 @@ class Runner:
         self._time_in_rounds_s = 0.0
         self._last_reported_round: int | None = None
 
-    def restore(self) -> RunState:
-        """Load the newest valid checkpoint, and prepare the events that announce the resume."""
-        run_state, checkpoint_errors = self.recovery.restore()
+    def restore(self, before_writing: Callable[[int], None]) -> RunState:
+        """Load the newest valid checkpoint as `Recovery.restore` does, and prepare the events that announce that."""
+        run_state, checkpoint_errors = self.recovery.restore(before_writing)
+        for warning in self.recovery.warnings:
+            self.startup_events.add("note", warning)
         for checkpoint_error in checkpoint_errors:
             self.startup_events.add("checkpoint_fell_back", checkpoint_error)
         self.startup_events.add("resumed", f"continued before {_name_next_round(run_state)}")
@@ -178,7 +186,7 @@ class Runner:
 
     def conclude(self, reason: str) -> Result:
         """Mark a run whose process died as failed, at its newest checkpoint."""
-        run_state = self.restore()
+        run_state = self.restore(before_writing=lambda round: None)
         journal = Journal(self.folder, names=self.federation.owners, unlogged_items=self.recovery.unlogged_items)
         with closing(journal):
             return finish(self.recovery, run_state, journal, self.observers, "failed", reason)
@@ -207,18 +215,22 @@ class Runner:
         self._usage.record_time("preparation", monotonic() - self._start_time)
 
     def _train_until_end(self, run_state: RunState, journal: Journal, backend: Backend) -> RunEnding:
-        """Train, and return how that ended. Only a bug of fedgen, or any error while debugging, is raised."""
+        """Train, and return how that ended. Raises TakenOver, a bug of fedgen, or any error while debugging."""
         try:
             with gpu_errors(), stop_on_quit(StopRequested):
                 self._train(run_state, journal, backend)
                 return self._judge_run(journal)
         except StopRequested:
             return RunEnding("stopped", f"before {_name_next_round(run_state)}")
+        except TakenOver:  # the folder has the newer job's result
+            raise
         except FedgenError as error:
             self._report_traceback(trace_of(error))
             return RunEnding("failed", str(error), cause=error)
         except Exception as error:
             known_cause = limit_reached(error)
+            if is_passing(error) and getattr(error, "filename", None) and not place_of(error):
+                known_cause = f"{error}; {OUTAGE_ADVICE}"
             if not known_cause and backend.name == "ray" and isinstance(error, OSError):
                 known_cause = f"the Ray cluster was lost ({error})"
             message = known_cause or describe_exception(error)
@@ -250,7 +262,8 @@ class Runner:
             message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_worker_count)
         if run_state.clients.has_files:  # a large state may still be in memory, beside the holes of the last round
             free_heap()
-        can_save = not isinstance(cause, Unwritable | Unreadable)
+        has_file_error = isinstance(cause, Unwritable | Unreadable | Unavailable) or is_passing(cause)
+        can_save = not has_file_error  # the logs may lack the last round
         scorer = None
         if can_save and self._can_evaluate(run_state, ending):
             scorer = Scorer(self.federation, self.interrupt, partial(self._get_scoring_pool, journal, backend))

@@ -20,6 +20,7 @@ from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from fedgen.files.shared.outages import without_pauses_when
 from fedgen.machine.linux import end_with_parent, wait_for_child, wait_for_signal
 from fedgen.server.pools.forks import can_fork
 
@@ -69,7 +70,7 @@ def stop_on_signal(interrupt: Interrupt, say: Callable[[str], None]) -> Iterator
         _call_off_abort()
         say("stopping: the unfinished round is dropped; Ctrl-C again ends at once")
 
-    with _handling(request, signal.SIGINT, signal.SIGTERM):
+    with _handling(request, signal.SIGINT, signal.SIGTERM), without_pauses_when(lambda: interrupt.requested):
         interrupt.listen = lambda: _install(request)
         yield
 
@@ -118,10 +119,11 @@ _code: int | None = None
 
 @dataclass(frozen=True)
 class LostRun:
-    """A run whose process was ended by something else."""
+    """A run whose process was ended by something else. `process` is the id that it had."""
 
     folder: Path
     reason: str
+    process: int
 
 
 def run_guarded() -> LostRun | None:
@@ -144,7 +146,7 @@ def run_guarded() -> LostRun | None:
     folder, *ends = os.read(reading, 2**16).split(b"\0")
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
     if folder and len(ends) == 1:
-        return LostRun(Path(os.fsdecode(folder)), _reason(code))
+        return LostRun(Path(os.fsdecode(folder)), _reason(code), child)
     sys.exit(code if code >= 0 else 128 - code)
 
 

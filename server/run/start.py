@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic
@@ -20,6 +20,10 @@ from fedgen.federation.defaults.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import (
+    exists,
+)
+from fedgen.files.shared.ownership import TakenOver, signature_in, signer
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.old_names import with_old_names
@@ -138,11 +142,9 @@ def run(
             experiment = for_debugging(experiment)
         if resume and out is None:
             raise SettingError('resume=True needs the folder of the run: fedgen.run(experiment, "runs/a", resume=True)')
-        if resume and out is not None and (local_path(out) / file_names.RESOLVED).exists():
+        if resume and out is not None and exists(local_path(out) / file_names.RESOLVED):
             return _run_again(experiment, local_path(out), observers, progress)
-        if resume and out is not None:
-            run_folder.clear_incomplete_start(local_path(out))
-        folder = run_folder.choose(out, experiment.experiment.name)
+        folder = run_folder.choose(out, experiment.experiment.name, may_restart=resume)
         if resume:
             print_notes([f"starting a new run in {folder}"])
         with (
@@ -156,6 +158,7 @@ def run(
                 experiment,
                 folder,
                 is_folder_named=out is not None,
+                may_restart=resume,
                 text=text,
                 observers=observers,
                 search_path=search_path,
@@ -182,6 +185,7 @@ def _run_in_new_folder(
     folder: Path,
     *,
     is_folder_named: bool,
+    may_restart: bool,
     text: str | None,
     observers: Sequence[Observer],
     search_path: tuple[str, ...],
@@ -201,8 +205,7 @@ def _run_in_new_folder(
         experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
         federation = _check_new_federation(experiment, build_federation)
     folder = run_folder.make(folder, named=is_folder_named)
-    with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, all_observers.interrupted):
-        run_folder.choose(folder, experiment.experiment.name)  # another job may have used it while this one was loading
+    with run_folder.lock_folder(folder) as take_over, signals.stop_on_signal(interrupt, all_observers.interrupted):
         code = current_code.with_input_files(current_code.identity(experiment, folder), experiment)
         code = replace(code, model_tensors=next(iter(model_hashes), None))
         environment = describe_environment(folder, federation, search_path, code.record())
@@ -212,6 +215,11 @@ def _run_in_new_folder(
         if text is None:
             text = experiment_file.dump(experiment)
         all_observers.add(UsedFiles(folder, environment, code, opened))
+        # Another job may have used the folder while this one was loading.
+        run_folder.choose(folder, experiment.experiment.name, may_restart=may_restart)
+        take_over()
+        if may_restart:
+            run_folder.remove_first_files(folder)
         _write_first_files(folder, federation, environment, text, deployment)
         runner = Runner(
             folder=folder,
@@ -309,7 +317,7 @@ def _continue_run(
     project = project_of_run(resumed_experiment, recorded.search_path, uses_cluster(resumed_experiment))
     opened = OpenedFiles.among(code.found_files)
     with (
-        run_folder.lock_folder(folder),
+        run_folder.lock_folder(folder) as take_over,
         project as project_notes,
         with_view(observers, progress) as observers,
         opened.watching(),
@@ -323,7 +331,12 @@ def _continue_run(
         has_other_module = accept_code and initial_weights.has_other_module(resumed_experiment, recorded.environment)
         if has_other_weights or has_other_module:
             initial_weights.check_frozen(runner.federation, folder, recorded.environment)
-        run_state = runner.restore()
+
+        def check_rounds_and_take_over(completed_rounds: int) -> None:
+            _check_planned_rounds(runner, recorded, completed_rounds)
+            take_over()  # this ends an older job that no lock has shown, so it follows all checks
+
+        run_state = runner.restore(before_writing=check_rounds_and_take_over)
         if has_other_weights:
             has_checkpoint = runner.recovery.is_from_checkpoint
             runner.startup_events.add("note", initial_weights.substitution_warning(has_checkpoint))
@@ -333,7 +346,8 @@ def _continue_run(
                 )
         for note in (*project_notes, *warnings_for_run(folder)):
             runner.startup_events.add("note", note)
-        _check_planned_rounds(runner, recorded, run_state.round)
+        if note := recorded.describe_schedule_change(runner.federation, run_state.round):
+            runner.startup_events.add("note", note)
         _note_changed_code(runner, recorded, resumed_experiment, code_changes, accept_code)
         adjustment = None
         if any(key in ADJUSTABLE for key in new_settings):  # the device, or a setting that saves memory
@@ -362,14 +376,17 @@ def _continue_run(
 
 
 @restoring_torch_settings()
-def conclude(folder: Path, reason: str, observers: Sequence[Observer]) -> Result:
+def conclude(lost: signals.LostRun, observers: Sequence[Observer]) -> Result:
     """Complete the folder of a run whose process was killed. Of the observers, only `end` is called."""
     start_time = monotonic()
-    recorded = Recorded.read(folder)
+    recorded = Recorded.read(lost.folder)
     registry.search_in(recorded.search_path)
-    with run_folder.lock_folder(folder):
+    with run_folder.lock_folder(lost.folder) as take_over:
         runner = _rebuild_runner(recorded, recorded.experiment({}), Observers(observers), Interrupt(), start_time)
-        return runner.conclude(reason)
+        if not (signature_in(lost.folder) or b"").startswith(signer(lost.process)):
+            raise TakenOver(f"{lost.reason}; {lost.folder} is left as it is, as another job may have taken it over")
+        take_over()
+        return runner.conclude(lost.reason)
 
 
 def _rebuild_runner(
@@ -391,15 +408,13 @@ def _rebuild_runner(
 
 
 def _check_planned_rounds(runner: Runner, recorded: Recorded, completed_rounds: int) -> None:
-    """Refuse fewer rounds than have been run, and note if more rounds stretch a schedule."""
+    """Refuse fewer rounds than have been run."""
     planned_rounds = runner.federation.experiment.federation.rounds
     if completed_rounds > planned_rounds:
         raise SettingError(
             f"{runner.folder / file_names.RESOLVED} plans {planned_rounds} rounds, but {completed_rounds} have been "
             "run; restore the larger number"
         )
-    if note := recorded.describe_schedule_change(runner.federation, completed_rounds):
-        runner.startup_events.add("note", note)
 
 
 def _note_changed_code(
@@ -440,7 +455,7 @@ def _restore_missing_files(runner: Runner) -> None:
     """Write the files that are damaged, or that an earlier version did not write."""
     runner.startup_events.repair_file(file_names.PARTITION, partition_record(runner.federation))
     preparation_file = runner.folder / file_names.PREPARATION
-    if not preparation_file.exists():
+    if not exists(preparation_file):
         write_json(preparation_file, Preparation.of(runner.federation.dataset).record())
 
 
@@ -463,8 +478,8 @@ def _write_first_files(
             write_json(folder / file_names.NETWORK, network_record(federation.network))
         write_text(folder / file_names.RESOLVED, experiment_file.dump(federation.experiment))
     except Unwritable:
-        for name in file_names.FIRST:
-            (folder / name).unlink(missing_ok=True)
+        with suppress(Unwritable):  # the first error is the cause
+            run_folder.remove_first_files(folder)
         raise
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shlex
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
+from typing import Any, TypeVar
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -21,6 +24,11 @@ from fedgen.clients.remote_tensors import Remote, move_tensor
 from fedgen.clients.sharded_tables import Sharded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.atomic import writing
+from fedgen.files.shared.outages import (
+    list_folder,
+    reading,
+    with_retries,
+)
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
@@ -30,6 +38,8 @@ from fedgen.server.store.old_formats import FORMAT, check_format, checkpoint_gro
 from fedgen.server.store.tensor_file import Pieces, Storable
 from fedgen.server.store.tensor_file import digest as digest
 from fedgen.server.store.tensor_file import save_tensors as save_tensors
+
+T = TypeVar("T")
 
 StateTree = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
 
@@ -181,13 +191,15 @@ def _unflatten(flat: Tensors) -> dict[int, Tensors]:
 class CheckpointInfo:
     """Metadata of a checkpoint: byte offsets of the logs, identity of the experiment, wall-clock seconds so far.
 
-    `unlogged_items` are the report items that are newer than those in the log.
+    `unlogged_items` are the report items that are newer than those in the log. The ledger includes the first
+    `lost_count` entries of the lost rounds in privacy.json.
     """
 
     offsets: dict[str, int]
     identity: str
     seconds: float
     unlogged_items: Sequence[Mapping[str, object]] = ()
+    lost_count: int = 0
 
 
 Loaded = tuple[RunState, CheckpointInfo, list[str]]
@@ -198,7 +210,7 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
     """Write a checkpoint and keep only the newest `keep`. Those of later rounds are damaged, and dropped too."""
     home = folder / CHECKPOINTS
     with writing(home):
-        home.mkdir(exist_ok=True)
+        with_retries(partial(home.mkdir, exist_ok=True))
 
     def metadata(checksum: str) -> dict[str, str]:
         devices = {"on_host": run_state.on_host} if run_state.on_host else {}
@@ -206,35 +218,56 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
         return {"fedgen": text, "sha256": _sha256(text)}
 
     newest = home / f"round-{run_state.round:06d}.safetensors"
-    save_tensors(newest, run_state.tensors(), metadata)
+    with_retries(lambda: save_tensors(newest, run_state.tensors(), metadata))
+    kept = [path for path in newest_first(folder) if path <= newest][:keep]
     with writing(home):
-        kept = sorted(path for path in home.glob("round-*.safetensors") if path <= newest)[-keep:]
-        for path in home.glob("round-*"):
+        for path in list_folder(home, "round-*"):
             if path not in kept:
-                path.unlink()
+                with_retries(partial(path.unlink, missing_ok=True))
     if run_state.clients.has_files:
-        run_state.clients.keep(_needed_rows(home))
+        run_state.clients.keep(_needed_rows(folder))
 
 
-def _needed_rows(home: Path) -> dict[str, set[int]]:
+def _needed_rows(folder: Path) -> dict[str, set[int]]:
     """{"<name>#places": rows} of client state in files that any checkpoint needs."""
     needed: dict[str, set[int]] = defaultdict(set)
-    for path in home.glob("round-*.safetensors"):
-        with suppress(SafetensorError, OSError), safe_open(path, "pt") as file:
-            for key in file.keys():  # noqa: SIM118
-                if key.startswith("client/") and key.endswith("#places"):
-                    needed[key.removeprefix("client/")].update(file.get_tensor(key).tolist())
+
+    def add_rows(file: Any) -> None:
+        for key in file.keys():  # noqa: SIM118
+            if key.startswith("client/") and key.endswith("#places"):
+                needed[key.removeprefix("client/")].update(file.get_tensor(key).tolist())
+
+    for path in newest_first(folder):
+        with suppress(SafetensorError, OSError):  # it is damaged or gone
+            read_tensor_file(path, add_rows)
     return needed
+
+
+def read_tensor_file(path: Path, read: Callable[[Any], T]) -> T:
+    """Return what `read` takes from an open safetensors file. Raises Unavailable if it cannot be read now."""
+
+    def attempt() -> T:
+        try:
+            with safe_open(path, "pt") as file:
+                return read(file)
+        except (OSError, RuntimeError) as error:  # torch opens the file again to map it, and raises the latter
+            if isinstance(error, RuntimeError) and "unable to open file" not in str(error):
+                raise
+            path.open("rb").close()  # safetensors calls every failed open "not found", so ask for the real cause
+            raise OSError(errno.EIO, str(error)) from error
+
+    return reading(path, attempt)
 
 
 def load_newest(folder: Path, most: int | None = None, mapped: bool = False, verify: bool = True) -> Loaded | None:
     """Load the newest valid checkpoint of at most `most` rounds; None if there is no checkpoint.
 
     With `mapped`, tensors stay in the mapped file, and may not be aligned. Without `verify`, client state in files is
-    not read. Raises FedgenError if no checkpoint is valid, and SettingError for one of a later format.
+    not read. Raises FedgenError if no checkpoint is valid, and SettingError for one of a later format. One that
+    cannot be read now raises Unavailable, as its rounds must not be repeated.
     """
     troubles: list[str] = []
-    paths = _newest_first(folder / CHECKPOINTS)
+    paths = newest_first(folder)
     if most is not None:
         paths = [path for path in paths if int(path.stem.removeprefix("round-")) <= most]
     for path in paths:
@@ -242,7 +275,8 @@ def load_newest(folder: Path, most: int | None = None, mapped: bool = False, ver
             run_state, facts = _load(path, mapped)
             if verify:
                 run_state.clients.verify()
-            run_state.clients.keep(_needed_rows(path.parent))
+            if run_state.clients.has_files:
+                run_state.clients.keep(_needed_rows(folder))
             return run_state, facts, troubles
         except SettingError:
             raise
@@ -261,7 +295,7 @@ def load_last(folder: Path) -> RunState | None:
     Client state in files is read and verified only when it is taken, which may raise Unreadable.
     """
     for is_last_try in (False, True):  # a running run replaces its checkpoints
-        paths = _newest_first(folder / CHECKPOINTS)
+        paths = newest_first(folder)
         if not paths:
             break
         try:
@@ -277,14 +311,16 @@ def load_last(folder: Path) -> RunState | None:
     return None
 
 
-def _newest_first(home: Path) -> list[Path]:
-    return sorted(home.glob("round-*.safetensors"), reverse=True)
+def newest_first(folder: Path) -> list[Path]:
+    """List the checkpoints of a run. Raises Unavailable."""
+    return list_folder(folder / CHECKPOINTS, "round-*.safetensors")[::-1]
 
 
 def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
-    with safe_open(path, "pt") as file:
-        described = file.metadata()
-        tensors = {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
+    def read(file: Any) -> tuple[dict[str, str], Tensors]:
+        return file.metadata(), {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
+
+    described, tensors = read_tensor_file(path, read)
     metadata = json.loads(described["fedgen"])
     check_format(metadata.get("format"), path)
     written = described.get("sha256")  # earlier versions have none
@@ -295,6 +331,7 @@ def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
         identity=metadata["identity"],
         seconds=metadata["seconds"],
         unlogged_items=tuple(metadata.get("unlogged_items", ())),
+        lost_count=metadata.get("lost_count", 0),
     )
     upgraded = {checkpoint_group(key): tensor for key, tensor in tensors.items()}
     run_state = RunState.restore(metadata["round"], upgraded, path.parent, mapped)

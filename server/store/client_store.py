@@ -19,7 +19,12 @@ from torch import Tensor
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
-from fedgen.files.atomic import writing
+from fedgen.files.atomic import Unwritable, writing
+from fedgen.files.shared.outages import (
+    reading,
+    with_retries,
+)
+from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import on_host, place_rows
 from fedgen.parameters import Array, Tensors
 from fedgen.server.store.client_pages import GpuTable, Pages
@@ -84,11 +89,13 @@ class RowFile:
         self._free: list[int] = []
         self._end = 0
         self._writer: FileIO | None = None
+        self._failed_sync: Unwritable | None = None
 
     @classmethod
     def new(cls, path: Path, empty: Tensor) -> RowFile:
+        check_owner(path)
         with writing(path):
-            path.write_bytes(b"")
+            with_retries(lambda: path.write_bytes(b""))
         return cls(path, empty)
 
     @property
@@ -102,7 +109,8 @@ class RowFile:
     def take(self, clients: Sequence[int]) -> Tensor:
         """Read [n, ...] of these clients, with zeros for those without a row. Raises Unreadable."""
         rows = self.empty.new_zeros(len(clients), *self.empty.shape[1:])
-        try:
+
+        def read() -> None:
             with nullcontext(self._writer) if self._writer else self.path.open("rb", buffering=0) as file:
                 for client, row in zip(clients, _bytes_of(rows), strict=True):
                     if client in self._rows:
@@ -110,12 +118,16 @@ class RowFile:
                         file.seek(slot * len(row))
                         if _read_into(file, row.data) < len(row) or zlib.crc32(row.data) != checksum:
                             raise Unreadable(f"{self.path} is damaged: it does not hold what client {client} keeps")
+
+        try:
+            reading(self.path, read)
         except OSError as error:
             raise Unreadable(f"{self.path} cannot be read: {error.strerror}") from error
         return rows
 
     def write(self, clients: Sequence[int], values: Tensor) -> None:
         """Set the rows of these clients to values[n, ...]. After Unwritable, these clients have no rows."""
+        check_owner(self.path)
         dropped = [self._rows.pop(client)[0] for client in clients if client in self._rows]
         self._free += [place for place in dropped if place not in self._needed]
         written = {}
@@ -132,17 +144,24 @@ class RowFile:
 
     def _open_writer(self) -> FileIO:
         if self._writer is None:
-            self._writer = self.path.open("r+b", buffering=0)
+            self._writer = with_retries(lambda: self.path.open("r+b", buffering=0))
             self._finalizer = weakref.finalize(self, _close_unsaved, self._writer)
         return self._writer
 
     def _sync(self) -> None:
-        if (writer := self._writer) is not None:
+        if self._failed_sync is not None:  # the system may have dropped the rows, and a second sync would not say so
+            raise self._failed_sync
+        if (writer := self._writer) is None:
+            return
+        try:
             with writing(self.path):
                 os.fsync(writer.fileno())
                 self._finalizer.detach()
                 self._writer = None
                 writer.close()
+        except Unwritable as error:
+            self._failed_sync = error
+            raise
 
     def _place(self) -> int:
         if self._free:
@@ -152,7 +171,7 @@ class RowFile:
 
     def keep(self, needed: Collection[int]) -> None:
         """Protect the places that checkpoints need, and free all others that hold no current row."""
-        self._end = self.path.stat().st_size // max(1, _size(self.empty))
+        self._end = reading(self.path, self.path.stat).st_size // max(1, _size(self.empty))
         self._needed = needed
         self._free = sorted({*range(self._end)} - {*needed} - {place for place, _ in self._rows.values()}, reverse=True)
 

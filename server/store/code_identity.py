@@ -17,6 +17,10 @@ from typing import Any
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.analysis.job_environment import describes_job
+from fedgen.files.shared.outages import (
+    exists,
+    status_of,
+)
 from fedgen.server.formatting import clip_text, join_words
 from fedgen.server.store.file_names import MAIN, METRICS, RESULT
 from fedgen.server.store.moved_project import FOLDER, recorded_sources
@@ -174,7 +178,7 @@ class CodeIdentity:
             packages=environment.get(PACKAGES) or {},
             arguments=_arguments_in(environment.get("command") or []),
             began=began,
-            interrupted=None if (folder / RESULT).exists() else _time_of_last_round(folder),
+            interrupted=None if exists(folder / RESULT) else _time_of_last_round(folder),
         )
 
     def record(self) -> dict[str, Any]:
@@ -251,7 +255,7 @@ class CodeIdentity:
         if (self.inputs is None) != (other.inputs is None):  # versions up to 0.6 missed the imports within objects
             modules &= (self if self.inputs is None else other).files.keys()
         files = {sources[key]["file"] for key in modules if definitions.get(key)}
-        return {file for file in files if not Path(file).exists()} or files
+        return {file for file in files if not exists(file)} or files
 
     def _changed_in(self, key: str, other: CodeIdentity) -> set[str]:
         """Return the changed names of one module, or its file if it is compared as a whole."""
@@ -343,11 +347,8 @@ def _is_of_job(name: str) -> bool:
 
 
 def _time_of_last_round(folder: Path) -> float:
-    try:
-        status = (folder / METRICS).stat()
-    except OSError:
-        return 0
-    return status.st_mtime_ns / 1e9 if status.st_size else 0
+    status = status_of(folder / METRICS)
+    return status.st_mtime_ns / 1e9 if status and status.st_size else 0
 
 
 def _arguments_in(command: list[str]) -> tuple[str, ...]:

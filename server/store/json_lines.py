@@ -11,6 +11,9 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    reading,
+)
 from fedgen.server.store.file_names import RESOLVED
 
 Line = Table
@@ -19,23 +22,42 @@ Line = Table
 LINES_AT_ONCE = 1000
 """Parsing many lines with one call is three times as fast, and they then share their keys."""
 
+BYTES_AT_ONCE = 2**18
+
 
 def whole_lines(path: Path, notices: list[str] | None = None) -> Iterator[tuple[int, bytes]]:
     """Yield (number, text) of each line that is not empty; none if the log does not exist.
 
     A last line that a crash has cut short is left out and added to `notices`.
     """
-    try:
+    number = position = 0
+    while lines := _read_lines_from(path, position):
+        size = sum(map(len, lines))
+        position += size
+        for text in lines:
+            number += 1
+            if not text.endswith(b"\n"):
+                if notices is not None:
+                    notices.append(f"The last line of {path.name} is cut short and left out.")
+                return
+            if text != b"\n":
+                yield number, text
+        if size < BYTES_AT_ONCE:  # the end, for which the file need not be opened again
+            return
+
+
+def _read_lines_from(path: Path, position: int) -> list[bytes]:
+    """Read the next lines with a call that can be repeated after an outage."""
+
+    def read() -> list[bytes]:
         with path.open("rb") as file:
-            for number, text in enumerate(file, 1):
-                if not text.endswith(b"\n"):
-                    if notices is not None:
-                        notices.append(f"The last line of {path.name} is cut short and left out.")
-                    return
-                if text != b"\n":
-                    yield number, text
+            file.seek(position)
+            return file.readlines(BYTES_AT_ONCE)
+
+    try:
+        return reading(path, read)
     except (FileNotFoundError, NotADirectoryError):
-        return
+        return []
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}); {remedy(path.parent)}") from error
 

@@ -13,7 +13,14 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import SettingError
-from fedgen.files.atomic import write_text, writing
+from fedgen.files.atomic import Unwritable, write_text, writing
+from fedgen.files.shared.outages import (
+    exists,
+    read_bytes,
+    size_of,
+    with_retries,
+)
+from fedgen.files.shared.ownership import check_owner
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, METRICS, UPDATES
 from fedgen.server.store.json_lines import Line as Line
@@ -51,6 +58,7 @@ class Journal:
         self._names = names
         self._files: dict[str, FileIO] = {}
         self._paths: dict[str, Path] = {}
+        self._failed_sync: Unwritable | None = None
         self._open_all()
         self._last_round = self._reported_round = -inf
         self._pending: list[Event] = []
@@ -59,13 +67,13 @@ class Journal:
         self._tables: dict[str, str] = {}
 
     def _open_all(self) -> None:
-        for name in (METRICS, EVENTS, *(name for name in OPTIONAL if (self._folder / name).exists())):
+        for name in (METRICS, EVENTS, *(name for name in OPTIONAL if exists(self._folder / name))):
             self._open(name)
 
     def _open(self, name: str) -> None:
         path = self._folder / name
         with writing(path):
-            self._files[name] = path.open("ab", buffering=0)
+            self._files[name] = with_retries(lambda: path.open("ab", buffering=0))
         self._paths[name] = path
 
     def event(self, event: str, round: int | None = None, **details: Json) -> None:
@@ -95,7 +103,7 @@ class Journal:
     def updates(self) -> bytes:
         """Return the update log with the entries of the current round so far."""
         header, entry = self._update
-        return (self._paths[UPDATES].read_bytes() if UPDATES in self._paths else header) + entry
+        return (read_bytes(self._paths[UPDATES]) if UPDATES in self._paths else header) + entry
 
     def table(self, name: str, text: str) -> None:
         """Keep a file of the run folder that the round rewrites."""
@@ -142,6 +150,7 @@ class Journal:
             later = file.readlines()
         truncate(self._folder, offsets)
         self._files, self._paths = {}, {}
+        self._failed_sync = None
         self._open_all()
         for line in map(json.loads, later):
             if line.get("round") is None and line["event"] not in OF_LAST_ROUND:
@@ -157,6 +166,8 @@ class Journal:
         return dropped
 
     def flush(self) -> None:
+        """Write the pending events. Raises TakenOver if a newer job has the folder."""
+        check_owner(self._folder)
         while self._pending:
             self._append(EVENTS, self._pending[0].to_json())
             event = self._pending.pop(0)
@@ -186,14 +197,25 @@ class Journal:
     def sync(self) -> dict[str, int]:
         """Flush the logs to disk; returns their byte offsets, 0 for a log without a file."""
         self.flush()
-        for name, file in self._files.items():
-            with writing(self._paths[name]):
-                os.fsync(file.fileno())
-        return {**dict.fromkeys(OPTIONAL, 0), **{name: file.tell() for name, file in self._files.items()}}
+        if self._failed_sync is not None:  # the system may have dropped the data, and a second sync would not say so
+            raise self._failed_sync
+        offsets = dict.fromkeys(OPTIONAL, 0)
+        try:
+            for name, file in self._files.items():
+                with writing(self._paths[name]):
+                    os.fsync(file.fileno())
+                    offsets[name] = file.tell()
+                    self._open(name)
+                    file.close()  # a mounted bucket may store a file only when it is closed
+        except Unwritable as error:
+            self._failed_sync = error
+            raise
+        return offsets
 
     def close(self) -> None:
         for file in self._files.values():
-            file.close()
+            with suppress(OSError):  # `sync` has secured what a checkpoint needs
+                file.close()
 
 
 def read_lines(path: Path, notices: list[str] | None = None) -> list[Line]:
@@ -257,16 +279,21 @@ def read_rounds(folder: Path, notices: list[str] | None = None) -> list[RoundRec
     return rounds
 
 
+def check_lengths(folder: Path, offsets: Mapping[str, int]) -> None:
+    """Raise SettingError if a log is shorter than a checkpoint says."""
+    for name, offset in offsets.items():
+        if offset and (size := size_of(folder / name)) < offset:
+            what = f"holds {size} bytes of {offset}" if exists(folder / name) else "is missing"
+            raise SettingError(f"{folder / name} {what}, which the newest checkpoint continues; {remedy(folder)}")
+
+
 def truncate(folder: Path, offsets: dict[str, int]) -> None:
     """Cut the logs to a checkpoint's offsets, and remove empty optional ones. Cuts nothing if one is too short."""
     offsets = {**dict.fromkeys(OPTIONAL, 0), **offsets}
-    sizes = {name: (folder / name).stat().st_size if (folder / name).exists() else 0 for name in offsets}
+    check_lengths(folder, offsets)
+    check_owner(folder)
     for name, offset in offsets.items():
-        if sizes[name] < offset:
-            what = f"holds {sizes[name]} bytes of {offset}" if (folder / name).exists() else "is missing"
-            raise SettingError(f"{folder / name} {what}, which the newest checkpoint continues; {remedy(folder)}")
-    for name, offset in offsets.items():
-        if (folder / name).exists():
+        if exists(folder / name):
             with writing(folder / name):
                 os.truncate(folder / name, offset)
     for name in OPTIONAL:

@@ -8,6 +8,9 @@ from pathlib import Path
 from torch import Tensor
 
 from fedgen.federation.components import Components
+from fedgen.files.shared.outages import (
+    with_retries,
+)
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.server.store.tensor_file import Pieces, save_tensors
@@ -15,6 +18,10 @@ from fedgen.server.store.tensor_file import Pieces, save_tensors
 
 def write_model(path: Path, components: Components, row: Tensor, metadata: dict[str, str]) -> None:
     """Write the merged model of row[d] one tensor at a time, or only the row with `model.save_trained_only`."""
+    with_retries(lambda: _write_model_once(path, components, row, metadata))
+
+
+def _write_model_once(path: Path, components: Components, row: Tensor, metadata: dict[str, str]) -> None:
     model = components.learner.model
     if components.method.layout != model.layout:
         save_tensors(path, components.to_state_dict(row), metadata)

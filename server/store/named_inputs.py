@@ -33,7 +33,7 @@ class NamedInputs:
     """What the code of a run has named when it began. Files have their paths within the project.
 
     Attributes:
-        files: {file: its hash}.
+        files: {file: its hash, or "" if this user may not read it}.
         patterns: {file: a pattern or its folder}, for those that are not named themselves.
         environment: {a name such as "os.environ['LR']": the hash of its value}.
         written: {file: its pattern, or ""}, for those that have changed while a run was in progress.
@@ -50,7 +50,8 @@ class NamedInputs:
         """Return the input files that differ, and the guesses that do."""
         written, patterns = {**self.written, **other.written}, {**self.patterns, **other.patterns}
         differing = _differing(self.files, other.files) - written.keys()
-        inputs = differing.intersection(self.read, other.read)
+        forbidden = {name for name, value in other.files.items() if not value}  # they may be unchanged
+        inputs = differing.intersection(self.read, other.read) - forbidden
         new_or_gone = (self.files.keys() ^ other.files.keys()) & patterns.keys()
         outputs = {name for name in new_or_gone if _names_an_output(patterns[name], name, written)}
         return inputs, differing - inputs - outputs

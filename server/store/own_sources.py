@@ -30,6 +30,11 @@ from fedgen.data.index_lists import KEY
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
 from fedgen.files.measurements import key_of, load_or_measure
+from fedgen.files.shared.outages import (
+    is_file,
+    read_bytes,
+    reading,
+)
 from fedgen.server.store.code_identity import Sources
 from fedgen.server.store.file_names import CARD, MAIN, RESULT
 from fedgen.server.store.pickled_objects import dumps
@@ -81,7 +86,7 @@ def main_texts() -> list[str]:
     if shell is not None:
         return list(shell.history_manager.input_hist_parsed)
     file = main.get("__file__")
-    return [decode_source(Path(file).read_bytes())] if file is not None and Path(file).is_file() else []
+    return [decode_source(read_bytes(Path(file)))] if file is not None and is_file(file) else []
 
 
 def statements_of(text: str) -> list[tuple[set[str], str]]:
@@ -131,7 +136,7 @@ def hash_script(names: Sequence[str]) -> dict[str, str]:
 
 
 def hash_file(file: Path) -> dict[str, str]:
-    return {"file": str(file), "sha256": _hash_contents(file) if file.is_file() else ""}
+    return {"file": str(file), "sha256": reading(file, lambda: _hash_contents(file)) if is_file(file) else ""}
 
 
 def _hash_contents(file: Path) -> str:
@@ -170,7 +175,7 @@ def modules_of(names: Iterable[str]) -> dict[str, Path]:
         files_by_module[name] = file
         if file.suffix == ".py":
             package = name if file.name == "__init__.py" else name.rpartition(".")[0]
-            waiting += imports_in(file.read_bytes(), package)
+            waiting += imports_in(read_bytes(file), package)
     return files_by_module
 
 
@@ -201,7 +206,7 @@ def generator_file(name: str) -> Path:
     """Locate the file that has the hash of a generator, also relative to the experiment file."""
     folders = [Path(name), *(Path(folder, name) for folder in registry.search_folders())]
     for file in (folder / each for folder in folders for each in (CARD, RESULT)):
-        if file.is_file():
+        if is_file(file):
             return file
     looked = ", ".join(map(str, folders))
     raise SettingError(f"{GENERATOR} = {name!r} is neither an export nor a run that has ended; looked in {looked}")
@@ -268,7 +273,7 @@ def file_of(name: str) -> Path | None:
     if top in sys.stdlib_module_names or top == "fedgen" or (home := _origin(top)) is None or not is_user_code(home):
         return None
     file = _origin(name)
-    return Path(file) if file is not None and is_user_code(file) and Path(file).is_file() else None
+    return Path(file) if file is not None and is_user_code(file) and is_file(file) else None
 
 
 def _origin(name: str) -> str | None:

@@ -9,17 +9,27 @@ import os
 import shlex
 import shutil
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from functools import cache
 from pathlib import Path
-from typing import Any
+from time import sleep
+from typing import Any, BinaryIO
 
 from fedgen.custom.objects import REFERENCE
 from fedgen.errors import SettingError
-from fedgen.files.atomic import writing
+from fedgen.files.atomic import NEEDED_OPERATIONS, UNSUPPORTED, writing
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import (
+    OUTAGE_ADVICE,
+    exists,
+    is_file,
+    is_passing,
+    read_utf8,
+    with_retries,
+)
+from fedgen.files.shared.ownership import LOCK, OWNER, Claim, bound_by, check_owner, release
 from fedgen.server.store import file_names
 from fedgen.server.store.logs import remedy
 
@@ -45,7 +55,8 @@ def remove_ray_home(home: Path) -> None:
         shutil.rmtree(home, ignore_errors=True)
 
 
-LOCK = ".lock"
+LOCK_TRIES, LOCK_PAUSE_S = 10, 0.03
+"""A command that only reads holds the lock for a moment (`is_in_use`), which must not refuse a job."""
 
 
 def needs_script(folder: Path) -> bool:
@@ -64,32 +75,37 @@ def resume_command(folder: Path) -> str:
     return shlex.join(["fedgen", "resume", str(folder)])
 
 
-def choose(out: str | Path | None, name: str, called: str = "the folder") -> Path:
-    """Choose the folder of a new run: `out`, or runs/NAME-TIME. Refuses one with files that a run would overwrite."""
+def choose(out: str | Path | None, name: str, called: str = "the folder", may_restart: bool = False) -> Path:
+    """Choose the folder of a new run: `out`, or runs/NAME-TIME. Refuses one with files that a run would overwrite.
+
+    With `may_restart`, it may have the first files of a run that never began.
+    """
     if out is None:
         return Path("runs") / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
     folder = local_path(out)
-    existing = [name for name in file_names.ALL if (folder / name).exists()]
+    existing = [name for name in file_names.ALL if exists(folder / name)]
     if file_names.RESOLVED in existing:
         raise SettingError(
             f"{called} {folder} holds a run; continue it with `{resume_command(folder)}` or name another folder"
         )
-    if existing:
+    if existing and not (may_restart and _has_incomplete_start(folder, existing)):
         raise SettingError(
             f"{called} {folder} already holds {', '.join(existing)}, which a run would overwrite; name another folder"
         )
     return folder
 
 
-def clear_incomplete_start(folder: Path) -> None:
-    """Delete the files of a run that was killed while it wrote its first files, so that it can start again."""
-    existing = {name for name in file_names.ALL if (folder / name).exists()}
-    if file_names.ENVIRONMENT not in existing or not existing <= {*file_names.FIRST} - {file_names.RESOLVED}:
-        return
-    with lock_folder(folder):
-        if "run_id" in read_object(folder / file_names.ENVIRONMENT) and not (folder / file_names.RESOLVED).exists():
-            for name in reversed(file_names.FIRST):  # environment.json identifies the others, so it goes last
-                (folder / name).unlink(missing_ok=True)
+def _has_incomplete_start(folder: Path, existing: Collection[str]) -> bool:
+    """Return whether the `existing` files are those of a run that was killed while it wrote its first files."""
+    are_first_files = file_names.ENVIRONMENT in existing and {*existing} <= {*file_names.FIRST} - {file_names.RESOLVED}
+    return are_first_files and "run_id" in read_object(folder / file_names.ENVIRONMENT)
+
+
+def remove_first_files(folder: Path) -> None:
+    """Delete what a run has written before it could begin, so that it can start again."""
+    for name in reversed(file_names.FIRST):  # environment.json identifies the others, so it goes last
+        with writing(folder / name):
+            (folder / name).unlink(missing_ok=True)
 
 
 def set_result_aside(folder: Path) -> None:
@@ -99,7 +115,7 @@ def set_result_aside(folder: Path) -> None:
         earlier.mkdir(exist_ok=True)
         for name in (file_names.MODEL, file_names.BEST):
             (earlier / name).unlink(missing_ok=True)
-            if (folder / name).is_file():
+            if is_file(folder / name):
                 _link_or_copy(folder / name, earlier / name)
         (folder / file_names.RESULT).replace(earlier / file_names.RESULT)
 
@@ -130,34 +146,63 @@ def make(folder: Path, named: bool) -> Path:
         (new / LOCK).touch()
         return new
     except OSError as error:
+        advice = NEEDED_OPERATIONS if error.errno in UNSUPPORTED else "name a folder that you may write to"
         raise SettingError(
-            f"--out {folder} cannot be written ({error.strerror}); name a folder that you may write to"
+            f"--out {folder} cannot be written ({error.strerror}); {OUTAGE_ADVICE if is_passing(error) else advice}"
         ) from error
 
 
 @contextmanager
-def lock_folder(folder: Path) -> Iterator[None]:
-    """Lock the folder or raise SettingError, and remove the temporary Ray folder of a killed process."""
-    with writing(folder / LOCK):
-        file = (folder / LOCK).open("ab+", buffering=0)
-    with file:
+def lock_folder(folder: Path) -> Iterator[Callable[[], None]]:
+    """Lock the folder or raise SettingError. Yield a function to call after all checks, and before the first write.
+
+    Where locks do not reach another job, that function takes the folder over from it (`ownership.py`).
+    """
+    with ExitStack() as at_end:
+        with writing(folder / LOCK):
+            file = (folder / LOCK).open("ab+", buffering=0)
+        at_end.callback(_ignoring_errors, file.close)
+        _lock(file, folder)
+
+        def take_over() -> None:
+            check_owner(folder.parent)  # the run of a study that was taken over must not end that of the newer one
+            claim = Claim.new(folder)
+            with writing(folder / OWNER):  # in place, as other hosts may cache which file a name stands for
+                with_retries(lambda: (folder / OWNER).write_bytes(claim.signature))
+            at_end.callback(release, claim)
+            at_end.enter_context(bound_by([claim]))
+            with writing(folder / LOCK):
+                _record_ray_home(file)
+            at_end.callback(_ignoring_errors, lambda: file.truncate(0))
+
+        yield take_over
+
+
+def _lock(file: BinaryIO, folder: Path) -> None:
+    for _ in range(LOCK_TRIES):
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError) as error:
-            raise SettingError(f"run folder {folder} is in use by another process") from error
-        except OSError:
-            pass  # the file system has no locks, so the folder stays unprotected
-        file.seek(0)
-        left = file.read().decode("utf-8", "replace").strip()
-        if left and Path(left) != ray_home():
-            remove_ray_home(Path(left))
-        with writing(folder / LOCK):
-            file.truncate(0)
-            file.write(str(ray_home()).encode())
-        try:
-            yield
-        finally:
-            file.truncate(0)
+            return
+        except (BlockingIOError, PermissionError):
+            sleep(LOCK_PAUSE_S)
+        except OSError:  # the file system has no locks
+            return
+    raise SettingError(f"run folder {folder} is in use by another process")
+
+
+def _record_ray_home(lock: BinaryIO) -> None:
+    """Name this process's temporary Ray folder in the lock file, and remove that of a killed process."""
+    lock.seek(0)
+    left = lock.read().decode("utf-8", "replace").strip()
+    if left and Path(left) != ray_home():
+        remove_ray_home(Path(left))
+    lock.truncate(0)
+    lock.write(str(ray_home()).encode())
+
+
+def _ignoring_errors(clean_up: Callable[[], object]) -> None:
+    with suppress(OSError):  # which must not replace the result of the run
+        clean_up()
 
 
 def is_in_use(folder: Path) -> bool:
@@ -178,9 +223,9 @@ def state_without_result(folder: Path) -> str:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """Read a JSON object. Raises SettingError with advice if the file is missing or damaged."""
+    """Read a JSON object. Raises SettingError with advice if the file is missing or damaged, or Unavailable."""
     try:
-        value = json.loads(path.read_text("utf-8"))
+        value = json.loads(read_utf8(path))
         if not isinstance(value, dict):
             raise ValueError("it should hold one JSON object")
     except FileNotFoundError as error:

@@ -18,6 +18,10 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import (
+    is_file,
+    read_utf8,
+)
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
 from fedgen.server.formatting import measures, members_of, numbers, printable
 from fedgen.server.store import old_formats
@@ -78,7 +82,7 @@ class StoredRun:
     def config_text(self) -> str:
         path = self.folder / RESOLVED
         try:
-            return path.read_text("utf-8")
+            return read_utf8(path)
         except (OSError, UnicodeDecodeError) as error:
             raise SettingError(f"{path} cannot be read ({error}); is {self.folder} the folder of a run?") from error
 
@@ -142,7 +146,7 @@ class StoredRun:
     def contents(self, name: str, absent: str = "") -> Record:
         """Read a JSON object; empty if there is none. `absent` begins the notice about a missing file."""
         path = self.folder / name
-        if not path.is_file():
+        if not is_file(path):
             if absent:
                 self.notices.append(f"{absent}: {name} is missing.")
             return {}

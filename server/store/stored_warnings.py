@@ -11,14 +11,14 @@ from typing import Any
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import EVENTS
+from fedgen.server.store.json_lines import whole_lines
 
 
 def events_with(folder: Path, text: bytes) -> list[dict[str, Any]]:
     """Read the events that contain some text; none of a damaged log. Other lines can be long, and are not parsed."""
     try:
-        with (folder / EVENTS).open("rb") as file:
-            events = [json.loads(line) for line in file if text in line and line.endswith(b"\n")]
-    except (OSError, ValueError):
+        events = [json.loads(line) for _, line in whole_lines(folder / EVENTS) if text in line]
+    except ValueError:
         return []
     return [old_formats.event(event) for event in events if isinstance(event, dict)]
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Table
 from fedgen.files.reading_day import reading_day
+from fedgen.files.shared.ownership import check_owner, current_claims
 from fedgen.machine.device import chosen_gpu, device_name
 from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.pool import Interrupt
@@ -177,6 +178,8 @@ class StudyRunner:
 
     def _receive(self, message: RunMessage) -> None:
         """Show a message at once, unless it is a warning. Those are collected, as many runs may have the same."""
+        if isinstance(message, Ended):
+            check_owner(self.index.folder)
         if isinstance(message, Ended) and message.state == "refused":
             self.refused[message.name] = message.message
         if isinstance(message, RunWarning):
@@ -209,4 +212,5 @@ class StudyRunner:
             hides_test_metrics=self.options.hides_test_metrics,
             code=self.identities[run.name],
             gpus=gpus_to_divide(experiment),
+            claims=current_claims(),
         )

@@ -24,7 +24,7 @@ from fedgen.server.run import signals
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import run_folder
-from fedgen.server.store.superseded import supersede
+from fedgen.server.store.superseded import finish_interrupted_moves, supersede
 from fedgen.server.study.execution.concurrency import AtOnce
 from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
 from fedgen.server.study.planning.colliding_objects import tell_apart
@@ -199,8 +199,10 @@ def run_sweep(
     identities = comparison.identities(superseded)
     runner = StudyRunner(index, plan.runs, identities, options, view, interrupt, writes_report_at_end)
     folder.mkdir(parents=True, exist_ok=True)
-    with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
+    with run_folder.lock_folder(folder) as take_over, signals.stop_on_signal(interrupt, view.note):
         check_index_unchanged(folder, plan.stored_index_bytes)
+        take_over()
+        finish_interrupted_moves(folder)
         supersede(folder, superseded)
         if options.accept_code:
             comparison.record_acceptance()

@@ -51,6 +51,9 @@ DATE_READERS = {
     (f"fedgen.{name}", "datetime") for name in ("plugins.tables.dates", "files.workbook", "files.reading_day")
 }
 
+# It waits before it reads or writes a file again.
+PAUSES = {("fedgen.files.shared.outages", "time")}
+
 # They call a ClientApp in the process, and are imported only when a Flower app runs.
 FLOWER = {(f"fedgen.plugins.flower.{name}", "flwr") for name in ("private", "messages", "loading")}
 
@@ -104,7 +107,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
         allowed = ALLOWED_FOR_OBSERVERS if module.startswith(OBSERVERS) else {"socket"} if module == SYSTEM else set()
         if (
             name.split(".")[0] in FORBIDDEN[layer] - allowed
-            and (module, name.split(".")[0]) not in DATE_READERS | FLOWER
+            and (module, name.split(".")[0]) not in DATE_READERS | FLOWER | PAUSES
         ):
             found.append(f"{module}:{line} {layer} must not import {name}")
         if name.split(".")[0] in ("clients", "server"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Sequence
 from math import inf
 from types import ModuleType
@@ -169,3 +170,11 @@ def test_numba_compiles_without_a_cache_folder() -> None:
 def test_wrong_arguments_are_refused(message: str, call: Callable[[], Any]) -> None:
     with pytest.raises(SettingError, match=message):
         call()
+
+
+def test_a_kernel_runs_although_numba_cannot_store_its_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    def over_quota(value: int) -> int:
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr("numba.njit", lambda cache=False, **options: lambda kernel: over_quota if cache else kernel)
+    assert by_numba.compile_cached(lambda value: 2 * value)(3) == 6

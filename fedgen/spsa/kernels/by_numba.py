@@ -94,16 +94,30 @@ def _pack_philox_inputs(streams: DirectionStreams) -> tuple[Words, Words]:
     return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.ids, np.uint64)
 
 
+def compile_helper(function: F) -> F:
+    """Apply numba.njit without a cache. The cached code of a kernel includes that of its helpers."""
+    return cast(F, numba.njit(nogil=True, error_model="numpy")(function))
+
+
 def compile_cached(function: F) -> F:
-    """Apply numba.njit, with a disk cache if a folder is writable."""
+    """Apply numba.njit to a kernel that Python calls, with a disk cache for as long as that works."""
     try:
         compiled = numba.njit(cache=True, nogil=True, error_model="numpy")(function)
-    except RuntimeError:  # numba found no such folder
-        compiled = numba.njit(nogil=True, error_model="numpy")(function)
-    return cast(F, compiled)
+    except RuntimeError:  # numba found no writable folder
+        return compile_helper(function)
+
+    def call(*arguments: object) -> object:
+        nonlocal compiled
+        try:
+            return compiled(*arguments)
+        except OSError:  # from the cache, before the kernel has run: a folder over its quota seems writable to numba
+            compiled = compile_helper(function)
+            return compiled(*arguments)
+
+    return cast(F, call)
 
 
-@compile_cached
+@compile_helper
 def _generate_words(words: Words32, first_block: int, direction_id: np.uint64, philox_inputs: Words) -> None:
     """Fill words[4, BLOCKS] for one direction, from `first_block` on."""
     stream_step, purpose, low_key, high_key = philox_inputs
@@ -129,7 +143,7 @@ def _generate_words(words: Words32, first_block: int, direction_id: np.uint64, p
         words[3, b] = word3
 
 
-@compile_cached
+@compile_helper
 def _clamp(weight: np.float32, limit: np.float32) -> np.float32:
     lowered = limit if weight > limit else weight
     return -limit if lowered < -limit else lowered
@@ -175,14 +189,14 @@ def _add_several(
         _look_up(weights[SIGNS_PER_BLOCK * block_offset :], table, index_bytes, limit)
 
 
-@compile_cached
+@compile_helper
 def _swap(first: np.uint32, second: np.uint32, shift: np.uint32, mask: np.uint32) -> tuple[np.uint32, np.uint32]:
     """Exchange the bits `mask << shift` of the first word with the bits `mask` of the second."""
     differing = ((first >> shift) ^ second) & mask
     return first ^ (differing << shift), second ^ differing
 
 
-@compile_cached
+@compile_helper
 def _transpose(words: Words32, indices: Words32) -> None:
     """Collect each weight's signs in the eight directions into one byte, by transposing 8 x 8 matrices of bits.
 
@@ -206,7 +220,7 @@ def _transpose(words: Words32, indices: Words32) -> None:
         indices[6, p], indices[7, p] = _swap(w6, w7, _SHIFT_1, _SINGLES)
 
 
-@compile_cached
+@compile_helper
 def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) -> None:
     """Add the table's entries to one chunk of weights, given the result of `_transpose` as flat bytes.
 

@@ -15,6 +15,10 @@ from pathspec import GitIgnoreSpec
 
 from fedgen.clients.project.files import CONFIGURATION, OUTPUT
 from fedgen.custom.origin import is_user_code
+from fedgen.files.shared.outages import (
+    if_permitted,
+    reading,
+)
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
 from fedgen.server.pools.project.mentions import Mentions
@@ -211,8 +215,13 @@ class FileSelection:
 
 def entries_of(folder: Path) -> list[Path]:
     """List a folder, but no further than is needed to see that it is too large."""
-    with suppress(OSError), os.scandir(folder) as entries:
-        return sorted(Path(entry.path) for _, entry in zip(range(10 * FEW_FILES), entries, strict=False))
+
+    def scan() -> list[Path]:
+        with os.scandir(folder) as entries:
+            return sorted(Path(entry.path) for _, entry in zip(range(10 * FEW_FILES), entries, strict=False))
+
+    with suppress(OSError):  # there is no such folder
+        return if_permitted(lambda: reading(folder, scan), default=[])
     return []
 
 

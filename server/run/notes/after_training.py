@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -20,6 +21,10 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
+from fedgen.files.shared.outages import (
+    Unavailable,
+)
+from fedgen.files.shared.ownership import TakenOver
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping
 from fedgen.server.formatting import bound_name, format_count
@@ -275,13 +280,13 @@ def notes_after(federation: Federation, state: Tensors, members: Tensor) -> Sequ
 
 
 def how_to_resume(folder: Path, state: State, reason: str) -> str:
-    if (folder.parent.parent / STUDY).exists():  # the study says how to continue all its runs
+    if os.path.exists(folder.parent.parent / STUDY):  # the study says how to continue all its runs
         return "" if state == "stopped" else reason
     command = f"`{resume_command(folder)}` continues"
     if state == "stopped":
         return f"{command} this run"
     own_code = ""
-    with suppress(SettingError):  # a damaged file
+    with suppress(SettingError, Unavailable):  # the advice can do without it
         if read_object(folder / ENVIRONMENT).get("code") and not needs_script(folder):
             own_code = " (with --accept-code, if your code changes)"
     return f"{reason}; {command} once this is fixed{own_code}"
@@ -293,7 +298,7 @@ def try_report(folder: Path, observers: Observers) -> Path | None:
 
     try:
         return write_report(folder)
-    except Unwritable:
+    except (Unwritable, Unavailable, TakenOver):
         raise
     except Exception as error:
         raise_unless_custom()
@@ -308,7 +313,7 @@ def client_sha256(run_state: RunState, state: State) -> str | None:
     try:
         kept = run_state.clients.pieces()
         return digest(kept) if kept else None
-    except Unreadable:
+    except (Unreadable, Unavailable):
         if state != "failed":
             raise
         return None

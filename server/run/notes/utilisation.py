@@ -11,6 +11,9 @@ from fedgen.basics.sample_loading import ReadingReport
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable, write_json
+from fedgen.files.shared.outages import (
+    Unavailable,
+)
 from fedgen.rows import SLICE
 from fedgen.server.formatting import format_count, members_of
 from fedgen.server.run.backend import blocks_a_round, clients_a_round
@@ -102,7 +105,7 @@ def transport_note(federation: Federation, dispatch_s: float, rounds_s: float) -
 
 def write_usage(folder: Path, usage: ClusterUsage) -> None:
     """Add the usage of this process to that of the run's earlier ones. The run does not depend on the file."""
-    with suppress(SettingError, ValueError):
-        usage = ClusterUsage.from_json(run_folder.read_object(folder / file_names.USAGE)) + usage
-    with suppress(Unwritable):
+    with suppress(Unwritable, Unavailable):
+        with suppress(SettingError, ValueError):
+            usage = ClusterUsage.from_json(run_folder.read_object(folder / file_names.USAGE)) + usage
         write_json(folder / file_names.USAGE, asdict(usage))

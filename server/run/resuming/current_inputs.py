@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -16,6 +17,10 @@ from fedgen.clients.project.files import CONFIGURATION
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import write_json
+from fedgen.files.shared.outages import (
+    if_permitted,
+    read_bytes,
+)
 from fedgen.server.pools.project.files import FEW_FILES, MAX_LIST_BYTES
 from fedgen.server.pools.project.layout import ProjectLayout
 from fedgen.server.run.resuming.code_mentions import CodeMentions
@@ -60,7 +65,8 @@ class CurrentInputs:
             for name in unread:
                 if files[name].size <= MAX_LIST_BYTES and not files[name].pattern:
                     with suppress(OSError):
-                        code.add_configuration(files[name].path.read_text("utf-8", "replace"))
+                        contents = if_permitted(partial(read_bytes, files[name].path), default=b"")
+                        code.add_configuration(contents.decode("utf-8", "replace"))
             if not unread:
                 break
         self.found = FoundFiles(search, found, dumps=any("dump" in word for word in code.words))
@@ -95,10 +101,9 @@ class CurrentInputs:
 
 
 def _hash(path: Path) -> str:
-    try:
-        return own_sources.hash_file(path)["sha256"][:12]
-    except OSError:  # the code cannot read it either
-        return ""
+    with suppress(OSError):  # it was deleted meanwhile
+        return if_permitted(lambda: own_sources.hash_file(path)["sha256"][:12], default="")
+    return ""
 
 
 class UsedFiles(Observer):
@@ -110,6 +115,7 @@ class UsedFiles(Observer):
         self._environment = environment
         self._found = code.found_files
         self._next_time = 0.0
+        self._is_unsaved = False
         self._update_environment()  # with what the trial calls have used
 
     def round(self, record: RoundRecord) -> None:
@@ -132,8 +138,9 @@ class UsedFiles(Observer):
 
     def _record(self) -> None:
         began = monotonic()
-        has_changed = self._update_environment()
-        self._next_time = began + (monotonic() - began) / WATCHING_SHARE
-        if has_changed:
-            with suppress(FedgenError, OSError):  # the run reports a folder that cannot be written
+        with suppress(FedgenError, OSError):  # the run reports an outage, or a folder that cannot be written
+            self._is_unsaved |= self._update_environment()
+            self._next_time = began + (monotonic() - began) / WATCHING_SHARE
+            if self._is_unsaved:
                 write_json(self._folder / file_names.ENVIRONMENT, self._environment)
+                self._is_unsaved = False

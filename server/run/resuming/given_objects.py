@@ -11,6 +11,9 @@ from fedgen.custom import objects
 from fedgen.custom.object_names import check_unchanged
 from fedgen.errors import SettingError
 from fedgen.files.keys import paths
+from fedgen.files.shared.outages import (
+    exists,
+)
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
@@ -19,7 +22,7 @@ from fedgen.server.run.resuming.object_values import find_changed_objects
 from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
-from fedgen.server.store.moved_data import as_overrides, find_moves
+from fedgen.server.store.moved_project import as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, parse_experiment
@@ -76,7 +79,7 @@ def changes_in(
     objects.prefer(given.objects)
     stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
-    first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
+    first = parse_experiment(experiment_file.read_text(path), str(path)) if exists(path) else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
     given = with_derived_as_begun(given, first, StoredRun(recorded.folder))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from fedgen.custom import objects
@@ -25,7 +25,7 @@ from fedgen.federation.model.module_factory import ON_BUILT, build_with_seed
 from fedgen.files.keys import get
 from fedgen.machine.process import prepare_process, restoring_torch_settings
 from fedgen.machine.random_generator import own_global_generators
-from fedgen.server.store import file_names
+from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.code_identity import ACCEPTED, USED_CODE, CodeChanges, CodeIdentity, is_accepted
 from fedgen.server.store.used_code import short_hash
 from fedgen.settings.experiment import Experiment
@@ -130,12 +130,16 @@ def _differs_from_files(federation: Federation, folder: Path) -> bool:
     saved = _shapes_in(folder / file_names.MODEL)
     if any(saved.get(name, tuple(shape)) != tuple(shape) for name, shape in layout.shapes.items()):
         return True
-    rows = (_shapes_in(path).get("state/model") for path in (folder / file_names.CHECKPOINTS).glob("*.safetensors"))
+    rows = (_shapes_in(path).get("state/model") for path in checkpoint.newest_first(folder))
     return any(shape[-1] != layout.size for shape in rows if shape)
 
 
 def _shapes_in(path: Path) -> dict[str, tuple[int, ...]]:
     """Return the shapes in a file of tensors, or none if it is missing or damaged."""
-    with suppress(FileNotFoundError, SafetensorError), safe_open(path, "pt") as file:
+
+    def read(file: Any) -> dict[str, tuple[int, ...]]:
         return {name: tuple(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
+
+    with suppress(OSError, SafetensorError):
+        return checkpoint.read_tensor_file(path, read)
     return {}

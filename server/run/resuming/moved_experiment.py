@@ -1,10 +1,10 @@
-"""Gives an experiment other paths of its data (`server/store/moved_data.py`), and changes nothing else."""
+"""Gives an experiment other paths of its data (`server/store/moved_project.py`), and changes nothing else."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedgen.server.store.moved_data import Paths, find_moves, with_paths
+from fedgen.server.store.moved_project import Paths, find_moves, with_paths
 from fedgen.settings.experiment import Experiment, with_values
 
 

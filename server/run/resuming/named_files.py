@@ -10,13 +10,19 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.files.folders import data_folder
+from fedgen.files.shared.outages import (
+    if_permitted,
+    is_file,
+    is_folder,
+    status_of,
+)
 from fedgen.machine.linux import SYSTEM_FOLDERS
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.files import FEW_FILES, NO_PROJECT, entries_of
@@ -77,17 +83,15 @@ class FileSearch:
             if name in files and files[name].path != path:  # another folder has a file of the same name
                 name = str(self.job_values.replace_in(str(path)))
             if name not in files or not pattern:
-                with suppress(OSError):  # it was deleted meanwhile
-                    status = path.stat()
-                    if not status.st_size:  # a lock or a marker, which has nothing to read
-                        continue
+                status = if_permitted(partial(status_of, path), default=None)
+                if status and status.st_size:  # an empty file is a lock or a marker, which has nothing to read
                     counts[pattern] += name not in files
                     files[name] = NamedFile(path, pattern, status.st_size, status.st_mtime_ns, _may_be_credential(name))
         return files
 
     def locate(self, name: str) -> Path | None:
         """Return the file that was recorded under this name, if it still exists."""
-        return next(filter(os.path.isfile, (folder / name for folder in self.folders)), None)
+        return next(filter(_is_file, (folder / name for folder in self.folders)), None)
 
     def _name_of(self, path: Path) -> str:
         for folder in self.folders:
@@ -117,10 +121,10 @@ class FileSearch:
 
     def _files_at(self, path: Path, pattern: str) -> Iterator[tuple[Path, str]]:
         """Yield a named file, or the files of a named folder."""
-        if os.path.isfile(path):
+        if _is_file(path):
             if not _is_log(path):
                 yield path, pattern
-        elif os.path.isdir(path) and not self._is_own_study(path):
+        elif if_permitted(partial(is_folder, path), default=False) and not self._is_own_study(path):
             named = [(file, inner or pattern) for file, inner in self._files_in(path, is_named=True)]
             yield from named or ((file, f"{self._name_of(path)}/") for file in self._whole_folder(path))
 
@@ -148,7 +152,11 @@ def _files_below(top: Path) -> Iterator[Path]:
             continue
         subfolders[:] = sorted(name for name in subfolders if not name.startswith((".", "__")))
         paths = (Path(folder, name) for name in sorted(names) if not name.startswith("."))
-        yield from (path for path in paths if os.path.isfile(path) and not _is_log(path))
+        yield from (path for path in paths if _is_file(path) and not _is_log(path))
+
+
+def _is_file(path: Path) -> bool:
+    return if_permitted(partial(is_file, path), default=False)
 
 
 def _is_log(path: Path) -> bool:
@@ -192,8 +200,5 @@ class FoundFiles:
 
 
 def _has_changed(file: NamedFile) -> bool:
-    try:
-        status = file.path.stat()
-    except OSError:
-        return True
-    return (status.st_size, status.st_mtime_ns) != (file.size, file.modified_ns)
+    status = if_permitted(partial(status_of, file.path), default=None)
+    return status is None or (status.st_size, status.st_mtime_ns) != (file.size, file.modified_ns)

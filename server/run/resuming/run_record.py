@@ -40,6 +40,10 @@ from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.files.reading_day import reading_day
+from fedgen.files.shared.outages import (
+    exists,
+    raise_if_unreadable,
+)
 from fedgen.machine.device import gpu_model
 from fedgen.machine.linux import processor_name
 from fedgen.network.topology.round_graphs import GossipNetwork
@@ -76,8 +80,14 @@ from fedgen.server.store.code_identity import (
 from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.logs import remedy
-from fedgen.server.store.moved_data import as_overrides, find_moves, moved_with_project
-from fedgen.server.store.moved_project import FOLDER, move_of, search_path_of
+from fedgen.server.store.moved_project import (
+    FOLDER,
+    as_overrides,
+    find_moves,
+    move_of,
+    moved_with_project,
+    search_path_of,
+)
 from fedgen.server.store.privacy_guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.run_folder import needs_script, read_object
 from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS, StoredRun
@@ -121,7 +131,7 @@ class Recorded:
     @classmethod
     def read(cls, folder: Path) -> Recorded:
         """Read a run folder. Raises SettingError if it has no run, or lacks what a resume needs."""
-        if not (folder / file_names.RESOLVED).exists():
+        if not exists(folder / file_names.RESOLVED):
             raise SettingError(f"{folder} holds no run (no {file_names.RESOLVED} in it); start one with `fedgen run`")
         path = folder / file_names.ENVIRONMENT
         contents = read_object(path)
@@ -168,7 +178,7 @@ class Recorded:
         planned = self._load_planned(path, tracking)
         if not planned.cross_silo and changes.get("runtime.sites") is not None:
             raise SettingError(f"{self.folder} has simulated clients; leave --sites out")
-        if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not data_folder(planned.runtime.data_dir).exists():
+        if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not exists(data_folder(planned.runtime.data_dir)):
             changes = {"runtime.data_dir": moved, **changes}
         changes = {**self._paths_in_moved_project(planned, changes), **changes}
         experiment = self._load_resolved(with_fitting_engine(planned, changes))
@@ -267,6 +277,7 @@ class Recorded:
         try:
             experiment = self._load_resolved(tracking)
         except SettingError as error:
+            raise_if_unreadable(error)
             if "cannot be imported" in str(error):  # a module of the user's own, which is not in this file
                 raise SettingError(f"{path}: {error}, or run `fedgen resume` where it is found") from error
             raise SettingError(
@@ -571,6 +582,16 @@ def checkout(root: Path) -> dict[str, Json] | None:
 
 BEGUN = "begun"
 
+LOST = "lost_rounds"
+"""In privacy.json: [first, last] of each series of noisy exchanges whose checkpoints were lost. They count too."""
+
+
+def read_privacy(folder: Path) -> dict[str, Any]:
+    """Return privacy.json, or {} if there is none yet or somebody has damaged it."""
+    with suppress(SettingError):
+        return read_object(folder / PRIVACY)
+    return {}
+
 
 def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str, Json]:
     """Return a ledger's privacy summary, or {}. It keeps the releases of a study's other runs, but not their total."""
@@ -578,9 +599,11 @@ def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str,
         return {}
     section = federation.experiment.privacy
     record = {"noise": section.noise, **ledger.record(section.delta), "covers": _covered_models(federation, ledger)}
-    with suppress(SettingError):  # no file yet, or one that somebody has changed
-        if search := read_object(folder / PRIVACY).get(SEARCH):
-            record[SEARCH] = {key: value for key, value in search.items() if key != "epsilon"}
+    stored = read_privacy(folder)
+    if search := stored.get(SEARCH):
+        record[SEARCH] = {key: value for key, value in search.items() if key != "epsilon"}
+    if LOST in stored:
+        record[LOST] = stored[LOST]
     return withhold(record, federation.why_no_epsilon)
 
 
@@ -603,18 +626,25 @@ def own_models_have_noise(components: Components) -> bool:
     return added and (experiment.privacy.per_sample or as_sent)
 
 
-def write_privacy(folder: Path, federation: Federation, ledger: Ledger, begun: tuple[int, int] | None = None) -> None:
-    """Write privacy.json. `begun` is (round, tries) of a running exchange, whose noise counts if the run is killed."""
+def write_privacy(
+    folder: Path, federation: Federation, ledger: Ledger, begun: tuple[int, int] | None = None, lost: Json = None
+) -> None:
+    """Write privacy.json. `begun` is (round, tries) of a running exchange, whose noise counts if the run is killed.
+
+    `lost` is a new value of `LOST`.
+    """
     record = record_of(folder, federation, ledger)
+    if lost:
+        record[LOST] = lost
     if begun is not None:
         record[BEGUN] = {"round": begun[0], "tries": begun[1]}
-    if record or (folder / PRIVACY).exists():
+    if record or exists(folder / PRIVACY):
         write_json(folder / PRIVACY, record)
 
 
 def tries_before(folder: Path, round: int) -> int:
     """Return how often earlier processes began this exchange without finishing it."""
-    if not (folder / PRIVACY).exists():
+    if not exists(folder / PRIVACY):
         return 0
     try:
         begun = read_object(folder / PRIVACY).get(BEGUN)

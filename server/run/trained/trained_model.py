@@ -35,6 +35,9 @@ from fedgen.federation.model.stored_module import module_with
 from fedgen.federation.model.unprobed_model import is_pretrained, unprobed_model
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.folders import data_folder
+from fedgen.files.shared.outages import (
+    exists,
+)
 from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.machine.random_generator import isolated_rng, seed_rng
@@ -322,9 +325,9 @@ def trained_model(
         return packed_model
     if client is not None:
         tensors = StoredModels.of(folder, experiment, preparation.example_data).own_model(client)
-    elif best and not (folder / file_names.BEST).exists() and (so_far := _best_so_far(folder, experiment, preparation)):
+    elif best and not exists(folder / file_names.BEST) and (so_far := _best_so_far(folder, experiment, preparation)):
         tensors = so_far
-    elif best or (folder / file_names.MODEL).exists():
+    elif best or exists(folder / file_names.MODEL):
         tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
     else:  # the run is in progress, or was killed
         stored = StoredModels.of(folder, experiment, preparation.example_data)
@@ -354,7 +357,7 @@ def _packed_model(
         return None
     model = unprobed_model(experiment, preparation.example_data, Streams(experiment.experiment.seed))
     path = folder / (file_names.BEST if best else file_names.MODEL)
-    if client is None and experiment.model.save_trained_only and path.exists():
+    if client is None and experiment.model.save_trained_only and exists(path):
         row = model.layout.flatten(_read_weights(path, experiment.cross_silo))
     elif experiment.aggregation.unlearning_samples or checkpoint.load_last(folder) is None:
         return None
@@ -390,7 +393,7 @@ def _makes_samples(experiment: Experiment) -> bool:
 def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
     """Load the preprocessing of a run. For runs of earlier versions, recompute it from the data."""
     path = recorded.folder / file_names.PREPARATION
-    if path.exists():
+    if exists(path):
         return read_preparation(recorded.folder, experiment)
     try:
         federation = Federation(experiment, on_host=True)
@@ -419,7 +422,7 @@ def wrappers_of(experiment: Experiment) -> list[dict[str, Any]]:
 
 
 def _read_weights(path: Path, apart: bool) -> Tensors:
-    if not path.exists():
+    if not exists(path):
         remedy = "name validation in the file of --sites" if apart else "set data.validation"
         raise SettingError(f"{path} is missing, as no validation samples have chosen a best round; {remedy}")
     try:

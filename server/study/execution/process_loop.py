@@ -24,6 +24,10 @@ from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.federation.samples import reusing_data
 from fedgen.files.progress import reporting_to
+from fedgen.files.shared.outages import (
+    exists,
+)
+from fedgen.files.shared.ownership import Claim, bound_by, check_owner
 from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.on_ray.ray_workers import workers_kept
 from fedgen.server.pools.pool import SHARE, Share
@@ -32,9 +36,10 @@ from fedgen.server.pools.verification.verdicts import VERDICT_FOLDER
 from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store.code_identity import CodeIdentity
-from fedgen.server.store.file_names import RESOLVED
-from fedgen.server.store.moved_data import as_overrides, find_moves
+from fedgen.server.store.file_names import PRIVACY, RESOLVED
+from fedgen.server.store.moved_project import as_overrides, find_moves
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.store.superseded import supersede
 from fedgen.server.study.execution.messages import Ended, MessageSender, format_leading_metric
 
 if TYPE_CHECKING:
@@ -56,6 +61,7 @@ class RunJob:
         hides_test_metrics: Whether test metrics are kept out of the progress messages.
         code: The identity of the user's code when the study started, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
+        claims: The study's claim to its folder, without which the run must write nothing.
         verdict_folder: Where the study's processes share their comparisons with workers. It is added with the snapshot.
         study_project: Makes the `snapshot`. It is removed when the job is sent.
     """
@@ -70,6 +76,7 @@ class RunJob:
     hides_test_metrics: bool = False
     code: CodeIdentity = field(default_factory=CodeIdentity)
     gpus: int = 0
+    claims: tuple[Claim, ...] = ()
     verdict_folder: Path | None = None
     study_project: StudyProject | None = None
 
@@ -111,6 +118,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         _prepare(job)
         state_before = hash_shared_state(job.experiment)
         with (
+            bound_by(job.claims),
             using_identity_of_study(job.folder, job.code),
             copying_output(sender.on_output),
             reporting_to(sender.on_preparation),
@@ -139,7 +147,7 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
     from fedgen.server.run.loop_choice import loop_of
     from fedgen.server.run.start import resume, run
 
-    has_begun = (job.folder / RESOLVED).exists()
+    has_begun = exists(job.folder / RESOLVED)
     if has_begun and loop_of(job.experiment).resumable:
         return resume(
             job.folder,
@@ -149,6 +157,9 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
             accept_code=True,  # the study has compared it
             progress=False,
         )
+    check_owner(job.folder)
+    if has_begun and exists(job.folder / PRIVACY):  # its releases still count in the epsilon of the study
+        supersede(job.folder.parent.parent, [job.name])
     shutil.rmtree(job.folder, ignore_errors=True)  # left by an attempt that cannot be resumed
     return run(job.experiment, job.folder, observers=[sender], search_path=job.search_path, progress=False)
 

@@ -17,7 +17,7 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
-from fedgen.server.store.moved_data import Paths
+from fedgen.server.store.moved_project import Paths
 from fedgen.server.study.planning.conditions import Point, Tables, check_conditions, check_labels
 from fedgen.server.study.planning.points import enumerate_points
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep

@@ -19,6 +19,9 @@ from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.federation.samples import reusing_data
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.files.atomic import write_json
+from fedgen.files.shared.outages import (
+    is_file,
+)
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.formatting import format_count, join_words
 from fedgen.server.run.coordinator import preparing_on_worker
@@ -81,7 +84,7 @@ class RunComparison:
         for run in runs:
             folder = index.folder / file_names.RUNS / run.name
             comparison.for_new_run[run.name] = current.identity(run.experiment, folder)
-            if (folder / file_names.RESOLVED).is_file():
+            if is_file(folder / file_names.RESOLVED):
                 stored = StoredRun(folder, strict=True)
                 variables = index.variables.get(run.name, {})
                 found_changes[run.name] = comparison._compare_code(run, stored, current, variables, written)
@@ -257,10 +260,10 @@ def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
 def privacy_warnings(index: Index, superseded: Collection[str], runs: Sequence[PlannedRun]) -> list[WarningNote]:
     """Warn if new runs take the place of private ones: of those that are superseded, or that this command drops."""
     home = index.folder / file_names.RUNS
-    has_new_runs = not all((home / run.name / file_names.RESOLVED).is_file() for run in runs)
-    is_stored = (index.folder / file_names.STUDY).is_file()
+    has_new_runs = not all(is_file(home / run.name / file_names.RESOLVED) for run in runs)
+    is_stored = is_file(index.folder / file_names.STUDY)
     dropped = {*index.earlier} - {*Index.read(index.folder).earlier} if is_stored and has_new_runs else set()
-    count = sum((home / name / file_names.PRIVACY).is_file() for name in {*superseded, *dropped})
+    count = sum(is_file(home / name / file_names.PRIVACY) for name in {*superseded, *dropped})
     text = (
         f"replacing {format_count(count, 'private run')} spends privacy again, as all earlier runs still count in the "
         "epsilon of the study; to spend less, develop your code on public data"

@@ -18,6 +18,9 @@ from fedgen.federation.data.client_split import divide_dataset
 from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import (
+    is_file,
+)
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
@@ -82,7 +85,7 @@ class DataCheck:
 
     def _compare_graph(self, planned: Experiment, stored: StoredRun) -> str:
         topology = planned.gossip.topology
-        if topology.name != "file" or not (stored.folder / file_names.NETWORK).is_file():
+        if topology.name != "file" or not is_file(stored.folder / file_names.NETWORK):
             return ""
         network = network_of(planned, stored.contents(file_names.PARTITION).get("owners", ()))
         if not has_other_graph(stored.folder, network):

@@ -21,6 +21,10 @@ from fedgen.attacks.custom_attack import FunctionAttack
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.origin import names_custom_code
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import (
+    is_file,
+    read_utf8,
+)
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id
@@ -33,7 +37,7 @@ RERUN_CHANGED = "repeat those runs with --rerun-changed (rerun_changed=True)"
 
 def begun_folders(index: Index) -> list[Path]:
     """Return the folders of the runs that have begun. A run writes its resolved settings when it begins."""
-    return [folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()]
+    return [folder for folder in index.folders if is_file(folder / file_names.RESOLVED)]
 
 
 def is_done(folder: Path, run: PlannedRun) -> bool:
@@ -51,7 +55,7 @@ def was_continued(folder: Path, run: PlannedRun) -> bool:
 def read_rounds(folder: Path, run: PlannedRun, file_name: str = file_names.RESOLVED) -> int | None:
     """Return the rounds in a run's stored settings, whether or not it has completed them; None if it has not begun."""
     try:
-        return _rounds_in((folder / file_names.RUNS / run.name / file_name).read_text("utf-8"))
+        return _rounds_in(read_utf8(folder / file_names.RUNS / run.name / file_name))
     except (OSError, ValueError):
         return None
 
@@ -85,9 +89,9 @@ def _calls_function(experiment: Experiment) -> bool:
 def _began_as_legacy(folder: Path, run: PlannedRun) -> bool:
     """Return whether a run began with `aggregation.legacy_arguments`, although the study does not set that."""
     path = folder / file_names.RUNS / run.name / file_names.RESOLVED
-    if run.experiment.aggregation.legacy_arguments or not path.is_file():
+    if run.experiment.aggregation.legacy_arguments or not is_file(path):
         return False
-    stored_settings = tomllib.loads(path.read_text("utf-8"))
+    stored_settings = tomllib.loads(read_utf8(path))
     # The versions that lacked this key always passed the legacy arguments.
     return bool(get(stored_settings, LEGACY_ARGUMENTS_KEY, True))
 

@@ -26,6 +26,10 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    exists,
+    read_bytes,
+)
 from fedgen.server.compare.differences import as_hashable, changed_settings, is_within, result_affecting_settings
 from fedgen.server.compare.labels import format_distinctly
 from fedgen.server.formatting import format_count
@@ -51,7 +55,7 @@ def build_index(
     returned as {run: what has changed}.
     """
     new = _index_of_runs(folder, runs, sweep)
-    if not (folder / file_names.STUDY).exists():
+    if not exists(folder / file_names.STUDY):
         run_folder.choose(folder, new.name)  # refuses the folder of a run
         return new, {}
     stored = Index.read(folder)
@@ -86,9 +90,9 @@ def with_final_runs(index: Index, final_runs: Mapping[str, PlannedRun]) -> Index
 
 
 def read_index_bytes(folder: Path) -> bytes:
-    """Return the contents of study.json, or b"" if it is missing or unreadable. `Index.read` reports the latter."""
+    """Return the contents of study.json, or b"" if there is none."""
     try:
-        return (folder / file_names.STUDY).read_bytes()
+        return read_bytes(folder / file_names.STUDY)
     except OSError:
         return b""
 

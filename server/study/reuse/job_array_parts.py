@@ -11,6 +11,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    exists,
+    is_folder,
+)
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id
@@ -63,7 +67,7 @@ def _read_parts(folder: Path, number: int, count: int) -> dict[int, Index]:
     folders = _find_part_folders(folder, number)
     indexes = {}
     for part in range(1, count + 1):
-        if part in folders and (folders[part] / file_names.STUDY).exists():
+        if part in folders and exists(folders[part] / file_names.STUDY):
             indexes[part] = Index.read(folders[part])
     return indexes
 
@@ -72,7 +76,7 @@ def _find_part_folders(folder: Path, number: int) -> dict[int, Path]:
     """Return {part: folder} for this folder, and for those beside it whose names differ only in their number."""
     folders = {number: folder}
     own_name = PART_FOLDER_NAME.fullmatch(folder.name)
-    if not own_name or not folder.parent.is_dir():
+    if not own_name or not is_folder(folder.parent):
         return folders
     offset = number - int(own_name["number"])  # the folders may be counted from 0
     for sibling in sorted(folder.parent.iterdir()):

@@ -11,9 +11,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    raise_if_unreadable,
+)
 from fedgen.server.run.resuming.moved_experiment import at_paths
 from fedgen.server.store import own_sources
-from fedgen.server.store.moved_data import Paths, as_tuple, is_move, texts_in, with_paths
+from fedgen.server.store.moved_project import Paths, as_tuple, is_move, texts_in, with_paths
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.changed_data import DataCheck
@@ -122,5 +125,6 @@ def _has_same_data(run: PlannedRun, stored: StoredRun) -> bool:
             if key in stored.code.files and stored.code.files[key]["sha256"] != own_sources.hash_file(file)["sha256"]:
                 return False
         return not DataCheck(since="the study began").describe_change(run, stored)
-    except SettingError:  # the files do not fit the stored settings
-        return False
+    except SettingError as error:
+        raise_if_unreadable(error)
+        return False  # the files do not fit the stored settings

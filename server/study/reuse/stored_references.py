@@ -7,6 +7,9 @@ from pathlib import Path
 
 from fedgen.custom import objects
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    exists,
+)
 from fedgen.server.compare.differences import is_within
 from fedgen.server.run.resuming.object_values import ChangedObject, find_changed_objects
 from fedgen.server.store import file_names
@@ -21,7 +24,7 @@ def stored_references(folder: Path, settings: object, options: StudyOptions) -> 
     The index remembers these pairs, as the earlier reference changes with options that the object does not read.
     Raises SettingError if an object holds other values than it did, unless the `options` accept or repeat its runs.
     """
-    if not (folder / file_names.STUDY).exists():
+    if not exists(folder / file_names.STUDY):
         return {}
     index = Index.read(folder)
     pairs = {**index.references, **objects.earlier_references(settings, stored=[index.base, index.runs, index.unlike])}

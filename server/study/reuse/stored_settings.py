@@ -18,6 +18,9 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import put
+from fedgen.files.shared.outages import (
+    read_utf8,
+)
 from fedgen.server.compare.differences import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.corrections import LABEL_RANKS
@@ -77,9 +80,9 @@ class StoredSettings:
 
 
 def _tables_from_folder(folder: Path) -> Table | None:
-    """Return a run's experiment, or None if the run has not begun or its file cannot be read."""
+    """Return a run's experiment, or None if the run has not begun or its file is damaged."""
     try:
-        return old_formats.tables(tomllib.loads((folder / file_names.EXPERIMENT).read_text("utf-8")))
+        return old_formats.tables(tomllib.loads(read_utf8(folder / file_names.EXPERIMENT)))
     except (OSError, ValueError):
         return None
 

@@ -20,6 +20,9 @@ from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import (
+    read_bytes,
+)
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_test.criteria import ATTACK_FREE, NO_ATTACK
 from fedgen.server.compare.stress_test.paper import write_for_paper
@@ -191,7 +194,7 @@ def _keeps_zero_f(folder: Path, experiment: Experiment) -> bool:
 def _suite_version(folder: Path) -> int:
     """Return the version of the suite with which a test in this folder has finished, or else the current one."""
     try:
-        stored = int(json.loads((folder / file_names.STRESS).read_bytes())["version"])
+        stored = int(json.loads(read_bytes(folder / file_names.STRESS))["version"])
     except (OSError, ValueError, LookupError, TypeError):  # a damaged result is written again
         return VERSION
     return min(max(stored, OLDEST_VERSION), VERSION)

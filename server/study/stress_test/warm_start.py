@@ -7,6 +7,10 @@ from pathlib import Path
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import (
+    exists,
+    is_file,
+)
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import StoredRun
@@ -16,7 +20,7 @@ from fedgen.settings.experiment import with_overrides
 
 def read_tables_of_finished_run(folder: Path) -> tuple[Table, str, list[str]]:
     """Return, like `read_tables`, a run's experiment with its final model as the start and its partition."""
-    if not (folder / file_names.MODEL).is_file():
+    if not is_file(folder / file_names.MODEL):
         raise SettingError(f"{folder} has no {file_names.MODEL}; let the run end first: fedgen resume {folder}")
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
@@ -24,7 +28,7 @@ def read_tables_of_finished_run(folder: Path) -> tuple[Table, str, list[str]]:
     changes: dict[str, object] = {"model.weights": str(folder.resolve() / file_names.MODEL), "model.init": "module"}
     changes["data.split_seed"] = experiment.split_seed  # another would validate on the run's training samples
     changes["training.wrappers"] = [_without_new_head(wrapper.model_dump()) for wrapper in experiment.training.wrappers]
-    if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
+    if "by" not in experiment.data.partition.params and exists(shards := folder.resolve() / file_names.SHARDS):
         changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
     stored = StoredRun(folder)
     if not experiment.aggregation.f or ("aggregation.f" in stored.automatic_settings and not stored.auto_rule):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -196,3 +197,12 @@ def test_nodes_of_one_machine_are_distinguished() -> None:
         for address, id in (("10.0.0.5", "6d3a1f2b"), ("10.0.0.6", "00c1d2e3"), ("10.0.0.5", "a1b2c3d4"))
     ]
     assert doctor.node_names(nodes) == ["node 10.0.0.5 (6d3a1f2b)", "node 10.0.0.6", "node 10.0.0.5 (a1b2c3d4)"]
+
+
+def test_a_file_system_without_locks_is_described_and_accepted(healthy, monkeypatch):
+    def refuse(*arguments):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    finding = found("folder of runs")
+    assert (finding.state, "without file locks" in finding.value) == ("ok", True)

@@ -13,6 +13,9 @@ from pathlib import Path
 from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.files.atomic import sync
+from fedgen.files.shared.outages import (
+    size_of,
+)
 from fedgen.privacy.ledger import epsilon_of
 
 FILE = "ledger.jsonl"
@@ -77,7 +80,7 @@ class SiteLedger:
 
     def answers(self) -> Sequence[SentAnswer]:
         """Return all entries. Raises SettingError if the file is damaged, as the remaining budget is then unknown."""
-        size = self.path.stat().st_size if self.path.exists() else 0
+        size = size_of(self.path)
         if size < self._read_bytes:  # the file was replaced
             self._answers.clear()
             self._read_bytes = 0

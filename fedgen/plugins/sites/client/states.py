@@ -24,6 +24,10 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.files.atomic import atomic_path
+from fedgen.files.shared.outages import (
+    exists,
+    list_folder,
+)
 from fedgen.files.toml_json import read_json
 from fedgen.parameters import Tensors, canonical
 from fedgen.plugins.sites.client.keys import public_keys_of
@@ -92,7 +96,7 @@ class StateFolder:
     def secret(self) -> bytes:
         """Return the site's persistent random secret, which is never sent."""
         path = self.home / SECRET
-        if not path.exists():
+        if not exists(path):
             _write(path, token_bytes(32))
         return path.read_bytes()
 
@@ -102,7 +106,7 @@ class StateFolder:
         """Store an offer, and return the file that an operator reads. Raises Refused if the shown digits collide."""
         path = self.home / OFFERS / f"{offer.digest[:SHOWN_DIGITS]}.toml"
         record = path.with_suffix(".json")
-        if not record.exists():
+        if not exists(record):
             _write(path, offer.experiment.encode())
             _write(record, json.dumps(offer.record()).encode())
         elif _offer(record).digest != offer.digest:
@@ -111,17 +115,17 @@ class StateFolder:
         return path
 
     def newest_offer(self) -> Offer | None:
-        offers = sorted((self.home / OFFERS).glob("*.json"), key=lambda path: path.stat().st_mtime)
+        offers = sorted(list_folder(self.home / OFFERS, "*.json"), key=lambda path: path.stat().st_mtime)
         return _offer(offers[-1]) if offers else None
 
     def is_accepted(self, digest: str) -> bool:
         """Return whether an operator has accepted the experiment with this full digest."""
-        for path in (self.home / ACCEPTED).glob("?" * SHOWN_DIGITS):  # earlier versions stored only these digits
+        for path in list_folder(self.home / ACCEPTED, "?" * SHOWN_DIGITS):  # earlier versions stored only these digits
             record = self.home / OFFERS / f"{path.name}.json"
-            if record.exists():
+            if exists(record):
                 _write(path.with_name(_offer(record).digest), b"")
             path.unlink()
-        return (self.home / ACCEPTED / digest).exists()
+        return exists(self.home / ACCEPTED / digest)
 
     def accept(self, digits: str) -> str:
         """Accept the offer whose digest begins with `digits`, and return its digest. Raises SettingError."""
@@ -132,7 +136,7 @@ class StateFolder:
 
     def known_offer(self, digits: str) -> Offer:
         """Return the offer whose digest begins with `digits`, at least `SHOWN_DIGITS` of them. Raises SettingError."""
-        known = [*map(_offer, (self.home / OFFERS).glob("*.json"))]
+        known = [*map(_offer, list_folder(self.home / OFFERS, "*.json"))]
         for offer in known:
             if len(digits) >= SHOWN_DIGITS and offer.digest.startswith(digits):
                 return offer
@@ -143,7 +147,7 @@ class StateFolder:
         """Return the offer that was accepted last, ignoring the one with the digest `besides`."""
         accepted = [answer.offer for answer in self.ledger.answers() if answer.kind == ACCEPTED]
         records = [self.home / OFFERS / f"{digest[:SHOWN_DIGITS]}.json" for digest in accepted if digest != besides]
-        known = [record for record in records if record.exists()]
+        known = [record for record in records if exists(record)]
         return _offer(known[-1]) if known else None
 
     def join(self, manifest: RunManifest, data: str) -> None:
@@ -154,21 +158,21 @@ class StateFolder:
         """
         folder = self.home / RUNS / manifest.run
         hash_file = folder / DATA
-        preparations = (RunManifest.of(read_json(path)).offer.preparation for path in folder.glob("*.json"))
-        comparable = hash_file.exists() and {*map(json.dumps, preparations)} <= {json.dumps(manifest.offer.preparation)}
-        if comparable and hash_file.read_text("utf-8") != data and not (self.home / RESET).exists():
+        preparations = (RunManifest.of(read_json(path)).offer.preparation for path in list_folder(folder, "*.json"))
+        comparable = exists(hash_file) and {*map(json.dumps, preparations)} <= {json.dumps(manifest.offer.preparation)}
+        if comparable and hash_file.read_text("utf-8") != data and not exists(self.home / RESET):
             raise Refused("its data have changed since the run began; restore them there, or start a new run")
         _write(folder / f"{manifest.digest}.json", json.dumps(manifest.record()).encode())
         _write(hash_file, data.encode())
 
     def manifest(self, digest: str) -> RunManifest | None:
         """Return the stored manifest with this digest, if the site has ever joined its run."""
-        paths = [path for path in (self.home / RUNS).glob("*/*.json") if path.stem == digest]
+        paths = [path for path in list_folder(self.home / RUNS, "*/*.json") if path.stem == digest]
         return RunManifest.of(read_json(paths[0])) if paths else None
 
     def reported_label_counts(self, manifest: RunManifest, client: int) -> list[int] | None:
         """Return the label counts with which the site joined this run before, under the same schema."""
-        before = (RunManifest.of(read_json(path)) for path in (self.home / RUNS / manifest.run).glob("*.json"))
+        before = (RunManifest.of(read_json(path)) for path in list_folder(self.home / RUNS / manifest.run, "*.json"))
         matching = (
             each.held
             for each in before
@@ -179,7 +183,7 @@ class StateFolder:
     def legacy_epsilon(self) -> float:
         """Return the total epsilon of the noisy runs that have no entries in the ledger."""
         in_ledger = {answer.run for answer in self.ledger.answers() if answer.kind == EARLIER}
-        runs = [path.parent for path in (self.home / RUNS).glob(f"*/{SENT}") if path.parent.name not in in_ledger]
+        runs = [path.parent for path in list_folder(self.home / RUNS, f"*/{SENT}") if path.parent.name not in in_ledger]
         epsilons = [float((run / EPSILON).read_text()) for run in runs]
         return sum(epsilon for epsilon in epsilons if isfinite(epsilon))
 
@@ -190,14 +194,14 @@ class StateFolder:
         """
         folder = self.home / RUNS / manifest.run
         known = any((answer.kind, answer.run) == (EARLIER, manifest.run) for answer in self.ledger.answers())
-        if known or not (folder / SENT).exists():
+        if known or not exists(folder / SENT):
             return 0
-        same = all(RunManifest.of(read_json(path)).offer == manifest.offer for path in folder.glob("*.json"))
+        same = all(RunManifest.of(read_json(path)).offer == manifest.offer for path in list_folder(folder, "*.json"))
         return int((folder / SENT).read_text()) if same else 0
 
     def peers(self) -> dict[str, ec.EllipticCurvePublicKey]:
         """Return the first public key that the server named for each site."""
-        paths = sorted((self.home / RUNS).glob("*/*.json"), key=lambda path: path.stat().st_mtime, reverse=True)
+        paths = sorted(list_folder(self.home / RUNS, "*/*.json"), key=lambda path: path.stat().st_mtime, reverse=True)
         manifests = [RunManifest.of(read_json(path)) for path in paths]
         keys_by_run = [public_keys_of(each.offer.names, each.keys) for each in manifests if each.keys]
         return {name: key for keys in keys_by_run for name, key in keys.items()}
@@ -208,7 +212,7 @@ class StateFolder:
         """Return a stored answer and the tensors kept with it, if it is both on disk and in the ledger."""
         path = self._answer(sent)
         known = {(each.kind, each.run, each.request) for each in self.ledger.answers()}
-        if not path.exists() or (sent.kind, sent.run, sent.request) not in known:
+        if not exists(path) or (sent.kind, sent.run, sent.request) not in known:
             return None
         content = path.read_bytes()
         begin = SIZE_BYTES + int.from_bytes(content[:SIZE_BYTES], "little")
@@ -241,9 +245,9 @@ class StateFolder:
         if token is None:
             return {}
         path = self._state(run, token)
-        if path.exists():
+        if exists(path):
             return {name: canonical(value) for name, value in load_file(path).items()}
-        if (self.home / RESET).exists():
+        if exists(self.home / RESET):
             return {}
         raise Refused(
             f"this site's state after round {round_of(token)} is lost; `fedgen site reset` lets it start again"
@@ -255,8 +259,8 @@ class StateFolder:
 
     def common_model(self) -> CommonModel | None:
         """Return the newest global model, unless a later run has left a model of this site's own."""
-        files = sorted((self.home / RUNS).glob(f"*/{COMMON}"), key=lambda path: path.stat().st_mtime)
-        own_model_times = [path.stat().st_mtime for path in (self.home / RUNS).glob("*/*.safetensors")]
+        files = sorted(list_folder(self.home / RUNS, f"*/{COMMON}"), key=lambda path: path.stat().st_mtime)
+        own_model_times = [path.stat().st_mtime for path in list_folder(self.home / RUNS, "*/*.safetensors")]
         if not files or max(own_model_times, default=0.0) > files[-1].stat().st_mtime:
             return None
         with safe_open(files[-1], "pt") as file:
@@ -268,7 +272,7 @@ class StateFolder:
 
     def newest_run(self) -> tuple[RunManifest, int] | None:
         """Return the manifest and the last token of the run that stored a state most recently."""
-        files = sorted((self.home / RUNS).glob("*/*.safetensors"), key=lambda path: path.stat().st_mtime)
+        files = sorted(list_folder(self.home / RUNS, "*/*.safetensors"), key=lambda path: path.stat().st_mtime)
         if not files:
             return None
         run = files[-1].parent
@@ -278,7 +282,7 @@ class StateFolder:
     @staticmethod
     def _manifest_of(run: Path) -> RunManifest:
         """Return the manifest with which the run was joined last."""
-        return RunManifest.of(read_json(max(run.glob("*.json"), key=lambda path: path.stat().st_mtime)))
+        return RunManifest.of(read_json(max(list_folder(run, "*.json"), key=lambda path: path.stat().st_mtime)))
 
     def store_state(self, sent: SentAnswer, state: Tensors, oldest: int) -> int | None:
         """Store the state after an answer, and return its token, or None if the state is empty.
@@ -298,8 +302,8 @@ class StateFolder:
 
     def reset(self) -> int:
         """Delete all stored states and answers, and return the number of runs that had states."""
-        runs = [path for path in (self.home / RUNS).glob("*") if self._tokens(path.name)]
-        for path in (self.home / RUNS).glob(f"*/{ANSWERS}/*"):
+        runs = [path for path in list_folder(self.home / RUNS, "*") if self._tokens(path.name)]
+        for path in list_folder(self.home / RUNS, f"*/{ANSWERS}/*"):
             path.unlink()
         for path in runs:
             for token in self._tokens(path.name):
@@ -308,7 +312,7 @@ class StateFolder:
         return len(runs)
 
     def _tokens(self, run: str) -> list[int]:
-        return [int(path.stem) for path in (self.home / RUNS / run).glob("*.safetensors")]
+        return [int(path.stem) for path in list_folder(self.home / RUNS / run, "*.safetensors")]
 
     def _state(self, run: str, token: int) -> Path:
         return self.home / RUNS / run / f"{token}.safetensors"

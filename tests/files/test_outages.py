@@ -1,0 +1,92 @@
+"""Errors of a file system are retried if they may pass, and never taken for a missing file."""
+
+import errno
+import glob
+import os
+import sqlite3
+from unittest.mock import Mock, patch
+
+import pytest
+
+from fedgen.files.atomic import Unwritable, sync, write_text
+from fedgen.files.disk_cache import DiskCache
+from fedgen.files.folders import expand_pattern, files_below
+from fedgen.files.shared import outages
+from fedgen.files.shared.outages import Unavailable, exists, list_folder, with_retries, without_pauses_when
+
+
+def failure(number):
+    return OSError(number, os.strerror(number))
+
+
+@pytest.fixture
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(outages, "PAUSES_S", (0, 0, 0))
+
+
+@pytest.mark.parametrize(("number", "tries"), [(errno.EIO, 4), (errno.ESTALE, 4), (errno.EACCES, 1)])
+@pytest.mark.parametrize(("call", "ask"), [("stat", exists), ("listdir", list_folder)])
+def test_an_error_is_no_answer(no_pauses, tmp_path, number, tries, call, ask):
+    with patch(f"os.{call}", side_effect=failure(number)) as failing, pytest.raises(Unavailable, match=tmp_path.name):
+        ask(tmp_path)
+    assert failing.call_count == tries
+    assert not ask(tmp_path / "absent")
+
+
+def test_a_stop_ends_the_pauses_but_not_the_tries():
+    action = Mock(side_effect=[failure(errno.EIO)] * 3 + ["read"])
+    with patch.object(outages, "sleep") as sleep, without_pauses_when(lambda: sleep.call_count >= 2):
+        assert with_retries(action) == "read"
+    assert sleep.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("number", "advice", "tries"),
+    [(errno.ENOSYS, "append to files and rename", 1), (errno.EIO, "connection", 4), (errno.ENOSPC, "disk space", 1)],
+)
+def test_a_failed_write_has_the_advice_of_its_cause(no_pauses, tmp_path, number, advice, tries):
+    with patch("os.replace", side_effect=failure(number)) as failing, pytest.raises(Unwritable, match=advice):
+        write_text(tmp_path / "a", "text")
+    assert (failing.call_count, os.listdir(tmp_path)) == (tries, [])
+
+
+def test_only_a_folder_need_not_be_synced(tmp_path):
+    write_text(tmp_path / "a", "text")
+    with patch("os.fsync", side_effect=failure(errno.EINVAL)):
+        sync(tmp_path)
+        with pytest.raises(OSError, match="Invalid argument"):
+            sync(tmp_path / "a")
+
+
+@pytest.mark.parametrize("pattern", ["*.csv", "*/a.csv", "**/*.csv", "x/**", "*/.h*", "[xy]/?.csv", "HOME/*/*.csv"])
+def test_a_pattern_matches_what_glob_does(tmp_path, monkeypatch, pattern):
+    for name in ("a.csv", ".b.csv", "x/a.csv", "x/.h.csv", "x/z/c.csv", "y/a.csv", ".w/a.csv"):
+        write_text(tmp_path / name, "1")
+    monkeypatch.chdir(tmp_path)
+    pattern = pattern.replace("HOME", str(tmp_path))
+    expected = sorted(filter(os.path.isfile, glob.glob(pattern, recursive=True)))
+    assert expand_pattern(tmp_path, pattern, "key") == expected
+
+
+@pytest.mark.parametrize("find", [files_below, lambda home: expand_pattern(home, "*/*.csv", "key")])
+def test_a_subfolder_of_data_is_not_left_out_in_an_outage(no_pauses, tmp_path, find):
+    for name in ("x/a.csv", "y/a.csv"):
+        write_text(tmp_path / name, "1")
+
+    def list_or_fail(folder, listdir=os.listdir):
+        if folder.name == "y":
+            raise failure(errno.EIO)
+        return listdir(folder)
+
+    with patch("os.listdir", list_or_fail), pytest.raises(Unavailable):
+        find(tmp_path)
+
+
+def test_a_cache_that_cannot_be_locked_is_waited_for_once(tmp_path):
+    busy = sqlite3.OperationalError("database is locked")
+    busy.sqlite_errorcode = sqlite3.SQLITE_BUSY
+    cache = DiskCache(tmp_path / "cache.sqlite")
+    with patch("sqlite3.connect", side_effect=busy) as connect:
+        cache.keep(b"a", b"1")
+        assert [cache.get(b"a"), cache.get(b"b")] == [None, None]
+    assert connect.call_count == 1
