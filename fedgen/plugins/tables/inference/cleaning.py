@@ -106,12 +106,19 @@ def lost_owners(whole: CellTable, used: CellTable, roles: Roles, column: str, se
 
 
 def lost_classes(whole: CellTable, used: CellTable, label: str, empty: Collection[str]) -> Iterator[str]:
-    """Yield a remark on the classes whose rows were all dropped. Missing-value codes have a remark of their own."""
+    """Yield remarks on the classes whose rows were all dropped. Missing-value codes have a remark of their own."""
     known = {reading(cell) for cell in (*used.distinct(label), *whole.no_answers.get(label, ()))}
     if lost := [cell for cell in whole.cells_with_value(label, empty) if reading(cell) not in known]:
         yield (
             f"each row with the label {quote_names(lost)} lacks a value, so that no such class is left; fill "
             'these rows, or set missing = "mark"'
+        )
+    # Among names, a word such as NA may be a class as well as a missing value.
+    words = sorted(cell for cell in whole.absent(label, empty) if cell.isalpha())
+    if words and not are_numbers(whole.cells_with_value(label, empty)):
+        yield (
+            f"the rows with the label {quote_names(words)} are left out, as that means a missing value; where it is a "
+            f"class, set {empty_line({*empty} - {*map(str.lower, words)})}"
         )
 
 

@@ -109,7 +109,7 @@ def new_sentinels(cells: Set[str], column: DeclaredColumn) -> Collection[str]:
     return {
         sentinel
         for sentinel in find_sentinels(dict.fromkeys({*known, *values}, 2), allows_gaps=True)
-        if sentinel in values and reading(sentinel) not in replaced
+        if sentinel in values and not low <= values[sentinel] <= high and reading(sentinel) not in replaced
     }
 
 

@@ -47,3 +47,17 @@ def test_a_class_whose_rows_are_all_dropped_gets_a_warning(tmp_path):
     data, warnings = load(tmp_path, [*range(14), *[""] * 7], "abc", missing="drop")
     assert data.classes == ("a", "b")
     assert "label 'c'" in warnings
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_warned"), [(["EU", "AS", "NA"], True), ([0, 1, "NA"], False), (["a", "b", ""], False)]
+)
+def test_a_word_for_a_missing_value_gets_a_warning_among_class_names(tmp_path, labels, is_warned):
+    data, warnings = load(tmp_path, labels=labels, missing="mark")
+    assert (len(data.classes), bool(warnings), "label 'NA'" in warnings) == (2, is_warned, is_warned)
+
+
+def test_new_rows_keep_the_number_that_training_has_kept(tmp_path):
+    data, _ = load(tmp_path, [-60, 2, 4, 8])
+    (new,) = data.intake.read(tmp_path / "all.csv", False, tmp_path)
+    assert sorted({*new.x[:, 1].tolist()}) == [-60, 2, 4, 8]
