@@ -68,6 +68,7 @@ class NotebookView(ProgressView):
         self.tally = Tally(clock)
         self.notes: list[str] = []
         self.data = ""
+        self.data_summary: tuple[str, ...] = ()
         self.output = LiveOutput()
         self.pace = RateLimiter(clock)
 
@@ -77,6 +78,7 @@ class NotebookView(ProgressView):
     def start(self, plan: Plan) -> None:
         self.folder = str(plan.folder)
         self.data = "\n".join(plan.data)
+        self.data_summary = plan.data_summary
         self.tally.begin(plan)
         self.output.show(self.card().html())
 
@@ -119,6 +121,7 @@ class NotebookView(ProgressView):
             caption="" if name is None else f"{in_words(name)} by round",
             lines=[
                 "" if best is None else f"best {after_rounds(best.round + 1)}: {human_metric(str(name), best.value)}",
+                *self.data_summary,
                 *self.notes[-3:],
                 self.folder,
             ],
