@@ -97,7 +97,9 @@ class ClassLists:
             return complete
         are_unrelated = len(every) == sum(map(len, self.lists)) and len({*map(len, self.lists)}) == 1
         of_training = {names for each in self.splits.train.sets for names in _lists_in(each)}
-        if are_unrelated and len(of_training) < len(self.lists):  # no client would learn the classes of a held-out set
+        # The clients' `ClassLabel`s get a warning instead. No client would learn those of a held-out set.
+        are_of_clients = len(of_training) == len(self.lists) and all(map(_has_features, self.splits.train.sets))
+        if are_unrelated and not are_of_clients:
             self.check_agree("they may be other names for the same classes")
         return tuple(sorted(every))
 
@@ -114,6 +116,11 @@ def parts_of(data: object) -> Sequence[Any]:
     if not isinstance(data, Subset | ConcatDataset) or hasattr(data, "classes"):
         return []
     return [data.dataset] if isinstance(data, Subset) else data.datasets
+
+
+def _has_features(data: object) -> bool:
+    parts = parts_of(data)
+    return all(map(_has_features, parts)) if parts else isinstance(getattr(data, "features", None), Mapping)
 
 
 def _declared(data: object) -> Sequence[object]:

@@ -16,7 +16,7 @@ TEST_ARRAYS = "add x_test and y_test to the file"
 TEST_REMEDIES = {
     "features": TEST_ARRAYS,
     "hub": "name a split as data.dataset.test",
-    "images": "divide the images between the folders train and test, or add x_test and y_test to an .npz file",
+    "images": "set data.dataset.test to a folder, or add x_test and y_test to an .npz file",
     "sequences": TEST_ARRAYS,
     "table": "set data.dataset.test to a second file, or to a column with the values train and test",
     **dict.fromkeys(("chat", "corpus", "text", "tokenised"), "set data.dataset.test to a file"),

@@ -26,7 +26,11 @@ def build(train, test=None, model="logistic", data=(), **tables):
     return Experiment(data=data, model={"name": model}, runtime={"backend": "serial"}, **tables)
 
 
-@pytest.mark.parametrize("wrap", [lambda data: data, lambda data: Subset(data, range(20))], ids=["plain", "subset"])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda data: data, lambda data: Subset(data, range(20)), lambda data: data.to_iterable_dataset()],
+    ids=["plain", "subset", "stream"],
+)
 def test_missing_labels_are_left_out_and_index_lists_still_count_them(wrap):
     federation = Federation(build(wrap(rows()), rows(), data={"partition": [[0, 1, 2], [3, 5, 19]]}))
     data = federation.dataset
