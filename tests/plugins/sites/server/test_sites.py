@@ -581,6 +581,24 @@ def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_pa
     assert titles == [f"test: {len(sites.NAMES)} sites: {', '.join(sites.NAMES)}", "60 test samples at the server"]
 
 
+def test_a_simulation_on_the_sites_tables_equals_their_run(joined: Joining, tmp_path: Path) -> None:
+    """The names are not in alphabetical order, and the 8 is no code for a missing value."""
+    names = ["site_2", "site_10", "site_1"]
+    for place, name in enumerate([*names, "test"]):
+        rows = "".join(f"{2 << row % 3},{(row + place) % 11 / 4},{row % 2}\n" for row in range(40 + place))
+        sites.write(tmp_path / f"{name}.csv", f"memory,load,outcome\n{rows}")
+    table = {
+        "name": "table",
+        "path": [str(tmp_path / f"{name}.csv") for name in names],
+        "test": str(tmp_path / "test.csv"),
+    }
+    asked = experiment(data={"dataset": table, "partition": "natural", "validation": 0.0, "standardise": False})
+    file = sites.sites_file(tmp_path, names=names)
+    sites.write(file, file.read_text().replace('test = "digits"', 'test = { name = "table", path = "test.csv" }'))
+    joined(MemoryTransport({name: sites.site(tmp_path, name, data=f"{name}.csv") for name in names}))
+    assert played(asked, tmp_path, file).sha256 == run(asked, tmp_path / "simulated").sha256
+
+
 def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: Path) -> None:
     private = experiment(training={"method": {"name": "marginals", "noise": "each"}, "steps": None})
     place = r'test = \{ name = "table", path = "\.\.\.", schema = "\.\.\." \} in the file of --sites'
