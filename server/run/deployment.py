@@ -100,9 +100,6 @@ class Deployment:
         shards = packed_lists(federation.client_split.whole, federation.owners, federation.dataset)
         write_bytes(folder / file_names.SHARDS, shards)
 
-    def describe_samples(self, federation: Federation) -> str:
-        return f"{len(federation.dataset.y):,} training and {len(federation.dataset.test_y):,} test samples"
-
     @without_compilation()
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""

@@ -1,5 +1,7 @@
 """A run says how it has read the user's data: before it trains, in `--check`, in its report, and once in a study."""
 
+import tomllib
+
 import numpy as np
 import pytest
 import torch
@@ -10,6 +12,8 @@ import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.data_summary import summarise_data
+from fedgen.server.cli import main
+from fedgen.server.experiment_file import dump
 
 CLASSES = "2 classes, in the order of the outputs: "
 
@@ -100,6 +104,12 @@ def test_the_display_the_check_and_the_report_show_it(table, tmp_path, capsys):
     assert [shown.count(line) for line in lines] == [1, 1, 1]
     report = (tmp_path / "run/report.html").read_text()
     assert (report.count("&lt;b&gt;harbour (20), quarry (20)"), "<b>harbour" in report) == (1, False)
+
+    (tmp_path / "experiment.toml").write_text(dump(build(table)))
+    assert main(["run", str(tmp_path / "experiment.toml"), "--check"]) == 0
+    checked = capsys.readouterr().out
+    assert all(f"# {line}" in checked for line in lines)
+    assert "data" in tomllib.loads(checked)
 
 
 @pytest.mark.extra

@@ -66,9 +66,6 @@ class CrossSilo(Deployment):
     def write_files(self, folder: Path, federation: Federation) -> None:
         write_json(folder / file_names.SITES, self.sites.record())
 
-    def describe_samples(self, federation: Federation) -> str:
-        return f"{len(federation.dataset.test_y):,} test samples"
-
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         sentences = [
             *notes(federation, of_data, of_training_samples=False),
