@@ -266,7 +266,7 @@ TABLE: Mapping[str, PolicyRow] = {
     ),
     **_settings(
         "federation",
-        "rounds earlier_rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
+        "rounds earlier_rounds cohort evaluate_every legacy_interval finetune_steps stop.patience stop.min_delta",
         min_clients=PolicyRow(
             guarantee=only(1, why="one client could have a round skipped without noise"),
             when=RunCondition.NOISE_AT_SERVER,

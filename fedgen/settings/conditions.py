@@ -260,6 +260,10 @@ def lists_edges(tables: Tables) -> bool:
     return bool(get(tables, "gossip.topology.edges"))
 
 
+def chooses_interval_with_local_tests(tables: Tables) -> bool:
+    return get(tables, "federation.evaluate_every") == "auto" and bool(get(tables, "data.client_test"))
+
+
 def has_trace(tables: Tables) -> bool:
     return bool(get(tables, "virtual_time.trace"))
 

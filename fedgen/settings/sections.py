@@ -520,6 +520,9 @@ class FederationSection(ReadWhereTheyWere, Section):
         description="rounds between evaluations; the last round is always evaluated; auto: depending on their cost "
         "and on the rounds",
     )
+    legacy_interval: Annotated[
+        bool, Since("0.9", before=True, where=conditions.chooses_interval_with_local_tests), Historical()
+    ] = Field(False, description='`evaluate_every = "auto"` ignores the cost of `data.client_test`')
     stop: StopSection = Field(
         StopSection(),
         description="early stopping: the run ends when the metric `on` has not improved by min_delta for `patience` "

@@ -123,7 +123,7 @@ UNPAIRED_KEYS = {
     "training": "batch_weight skip_unused drop_last deterministic auto_optimizer auto_schedule "
     "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
     "federation": "rounds earlier_rounds cohort min_clients concurrency staleness_exponent max_staleness "
-    "evaluate_every",
+    "evaluate_every legacy_interval",
     "gossip": "self_weight consensus_step seed_agreement evaluate_mean_model hops signatures",
     "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
     "delay inbox age_decay",

@@ -33,7 +33,18 @@ def relative_evaluation_cost(experiment: Experiment, samples_per_client: float, 
         generated = method.params.get("judged") or samples_per_client * experiment.data.clients
         passes_per_model += PASSES_PER_GENERATED_SAMPLE * generated
     models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
-    return float(passes_per_model * models / (passes_per_client * experiment.cohort_size))
+    passes = passes_per_model * models + _local_test_passes(experiment, samples_per_client)
+    return float(passes / (passes_per_client * experiment.cohort_size))
+
+
+def _local_test_passes(experiment: Experiment, samples_per_client: float) -> float:
+    """Return the forward passes that fine-tune every client and score it on its share `data.client_test`."""
+    fraction = experiment.data.client_test
+    if not fraction or experiment.federation.legacy_interval:
+        return 0
+    test_samples = samples_per_client * fraction / (1 - fraction)
+    finetuned_samples = experiment.federation.finetune_steps * min(experiment.training.batch_size, samples_per_client)
+    return experiment.data.clients * (test_samples + PASSES_PER_GRADIENT * finetuned_samples)
 
 
 def choose_evaluation_interval(experiment: Experiment, samples_per_client: float, test_samples: int) -> int:
