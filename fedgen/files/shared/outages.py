@@ -17,6 +17,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import TypeVar
 
+from fedgen.basics.context_variables import set_within
 from fedgen.errors import FedgenError
 
 T = TypeVar("T")
@@ -55,11 +56,8 @@ def is_passing(error: BaseException | None) -> bool:
 @contextmanager
 def without_pauses_when(is_stopping: Callable[[], bool]) -> Iterator[None]:
     """Try again at once after a request to stop, as a batch system soon kills the job."""
-    token = _IS_STOPPING.set(is_stopping)
-    try:
+    with set_within(_IS_STOPPING, is_stopping):
         yield
-    finally:
-        _IS_STOPPING.reset(token)
 
 
 def with_retries(action: Callable[[], T]) -> T:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from uuid import uuid4
 
+from fedgen.basics.context_variables import set_within
 from fedgen.errors import FedgenError
 from fedgen.files.shared.outages import exists, read_bytes
 
@@ -69,11 +70,8 @@ def current_claims() -> tuple[Claim, ...]:
 def bound_by(claims: Iterable[Claim]) -> Iterator[None]:
     """Let `check_owner` check these claims, which may be those of the study that has started this process."""
     by_folder = {claim.folder: replace(claim, process=os.getpid()) for claim in (*current_claims(), *claims)}
-    token = _CLAIMS.set(tuple(by_folder.values()))
-    try:
+    with set_within(_CLAIMS, tuple(by_folder.values())):
         yield
-    finally:
-        _CLAIMS.reset(token)
 
 
 def check_owner(path: Path) -> None:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from fedgen.basics.context_variables import set_within
 from fedgen.machine.device import HOST, device_of, has_gpu
 
 
@@ -47,21 +48,15 @@ def findings_for_gpu_runs() -> dict[PromptKey, PromptFindings]:
 
 def make_for_device(make: Callable[[], nn.Module], device: str, precision: str) -> nn.Module:
     """Make the module of a run with this `training.device` and `training.precision`."""
-    token = _DEVICE_AND_PRECISION.set((device, precision))
-    try:
+    with set_within(_DEVICE_AND_PRECISION, (device, precision)):
         return make()
-    finally:
-        _DEVICE_AND_PRECISION.reset(token)
 
 
 @contextmanager
 def without_prompt_trial() -> Iterator[None]:
     """Make modules of which only the shapes matter."""
-    token = _IS_SKIPPED.set(True)
-    try:
+    with set_within(_IS_SKIPPED, True):
         yield
-    finally:
-        _IS_SKIPPED.reset(token)
 
 
 def find_once(

@@ -15,6 +15,7 @@ from typing import Any
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
+from fedgen.basics.context_variables import set_within
 from fedgen.custom import objects
 from fedgen.custom.analysis.fingerprint import fingerprint
 from fedgen.custom.bugs import suppress_unless_bug
@@ -56,11 +57,8 @@ def hashing_model(experiment: Experiment, code: CodeIdentity) -> Iterator[list[s
 
     held = objects.lookup(experiment.model.name)
     is_function = names_custom_code(experiment.model.name) and not (held and objects.is_module(held.value))
-    token = ON_BUILT.set(record if is_function and code.inputs and code.inputs.files else None)
-    try:
+    with set_within(ON_BUILT, record if is_function and code.inputs and code.inputs.files else None):
         yield hashes
-    finally:
-        ON_BUILT.reset(token)
 
 
 class LoadedWeights:
