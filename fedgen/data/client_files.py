@@ -21,6 +21,7 @@ from fedgen.data.file_warnings import (
 from fedgen.data.vision.image_decoding import visible
 from fedgen.errors import SettingError
 from fedgen.files.folders import expand_pattern, locate
+from fedgen.files.shared.outages import is_folder
 from fedgen.files.split_names import NamedSplits, comparable, names_within_folder, split_of, without_split
 from fedgen.settings import conditions
 from fedgen.settings.history import Historical, Since
@@ -101,12 +102,12 @@ class FileSplit:
                 listed = [match for match in matches if not is_excluded(locate(folder, match, key))]
                 if not listed:
                     raise SettingError(f"{key} = {paths!r} matches only files of {TEST}; name other ones")
-            elif (home := locate(folder, paths, key)).is_dir():
+            elif is_folder(home := locate(folder, paths, key)):
                 listed, remarks = _list_folder(home, suffixes, is_excluded)
             else:
                 return cls(paths, (DataFile(home, str(home)),))
         files = [DataFile(path, str(path), client) for client, path in _locate_clients(folder, listed, key).items()]
-        if inner := next((Path(file.source) for file in files if Path(file.source).is_dir()), None):
+        if inner := next((Path(file.source) for file in files if is_folder(file.source)), None):
             raise SettingError(f"{key}: {inner} is a folder, not a file; {_advise_pattern(inner.parent)}")
         is_literal, is_list = isinstance(paths, Mapping), isinstance(paths, list)
         return cls(common_name(paths), tuple(files), remarks, is_literal, is_list, is_pattern=bool(matches))
@@ -150,7 +151,7 @@ def _list_folder(
     entries = [entry for entry in visible(home) if not is_excluded(entry)]
     files = [entry for entry in entries if _is_readable(entry, suffixes)]
     if not files:
-        advice = f"; {_advise_pattern(home)}" if any(entry.is_dir() for entry in entries) else ""
+        advice = f"; {_advise_pattern(home)}" if any(is_folder(entry) for entry in entries) else ""
         raise SettingError(
             f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)}){advice}"
         )
@@ -214,7 +215,7 @@ def _warn_of_untested(train: FileSplit, test: FileSplit) -> Iterator[str]:
 
 def _files_beside(files: Sequence[Path], suffixes: tuple[str, ...]) -> list[Path]:
     """Return the other readable files in the folders of these files."""
-    entries = {entry for home in {file.parent for file in files} if home.is_dir() for entry in visible(home)}
+    entries = {entry for home in {file.parent for file in files} if is_folder(home) for entry in visible(home)}
     return sorted(entry for entry in entries.difference(files) if _is_readable(entry, suffixes))
 
 

@@ -28,6 +28,7 @@ from fedgen.data.targets import (
 from fedgen.data.vision.image_decoding import visible
 from fedgen.errors import SettingError
 from fedgen.files.folders import OwnFile, locate
+from fedgen.files.shared.outages import list_folder
 from fedgen.files.toml_json import read_json
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -94,7 +95,7 @@ class Leaf(Source):
 
 def _read(folder: Path, unused: list[str]) -> LeafSplit:
     """Read the samples of a folder's files in name order, and add whatever is ignored to `unused`."""
-    files = sorted(folder.glob("*.json"))
+    files = list_folder(folder, "*.json")
     if not files:
         raise SettingError(f"{folder} holds no .json files; expected LEAF's folders train and test")
     unused += [f"{folder.name}/{each.name}" for each in visible(folder) if each not in files]

@@ -34,6 +34,7 @@ from fedgen.data.vision.image_folders import ImageFile, Listing, list_images, re
 from fedgen.errors import SettingError
 from fedgen.files.categories import note_similar_classes
 from fedgen.files.folders import files_below, locate
+from fedgen.files.shared.outages import is_folder
 from fedgen.lazy_samples import samples_of
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -78,7 +79,7 @@ class OwnImages(Source):
         if not isinstance(self.path, str):
             return replace(self._of_clients(client_paths(folder, self.path), test), name=common_name(self.path))
         path = locate(folder, self.path, "data.dataset.path")
-        if not path.is_dir():
+        if not is_folder(path):
             return self._of_arrays(path)
         listed = self._list_own(path, test)
         dataset = self._of_files(path, listed, test)
@@ -86,7 +87,7 @@ class OwnImages(Source):
 
     def _test_folder(self, folder: Path) -> Path | None:
         test = locate(folder, self.test, TEST) if isinstance(self.test, str) else None
-        if test is not None and not test.is_dir():
+        if test is not None and not is_folder(test):
             raise SettingError(f"{TEST}: {test} is a file; name a folder of class folders, or give a fraction")
         return test
 
@@ -115,7 +116,7 @@ class OwnImages(Source):
         Return `size` if that is set, or if the images are arrays.
         """
         paths = [*client_paths(folder, {"": self.path} if isinstance(self.path, str) else self.path).values()]
-        if self.size is not None or not all(path.is_dir() for path in paths):
+        if self.size is not None or not all(is_folder(path) for path in paths):
             return self.size
         paths = [*paths, *filter(None, [self._test_folder(folder)])]
         listed = (image.file for path in paths for part in list_images(path, self.reading) for image in part)
@@ -150,7 +151,7 @@ class OwnImages(Source):
 
     def _of_clients(self, paths: Mapping[str, Path], test: Path | None) -> Dataset:
         """Join one folder for each client. If they have splits, each client has a test set of its own."""
-        if file := next((path for path in paths.values() if not path.is_dir()), None):
+        if file := next((path for path in paths.values() if not is_folder(path)), None):
             raise SettingError(f"data.dataset.path: {file} is a file; give each client a folder of class folders")
         listings = {path: self._list_own(path, test) for path in paths.values()}
         if len(listings) < len(paths):

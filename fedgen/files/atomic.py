@@ -14,13 +14,7 @@ from safetensors import SafetensorError
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError, SettingError
-from fedgen.files.shared.outages import (
-    OUTAGE_ADVICE,
-    WriteInterrupted,
-    is_folder,
-    is_passing,
-    with_retries,
-)
+from fedgen.files.shared.outages import OUTAGE_ADVICE, WriteInterrupted, is_folder, is_passing, with_retries
 from fedgen.files.shared.ownership import check_owner
 
 UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EXDEV)

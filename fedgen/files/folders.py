@@ -15,13 +15,7 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    exists,
-    if_permitted,
-    is_file,
-    is_folder,
-    list_folder,
-)
+from fedgen.files.shared.outages import exists, if_permitted, is_file, is_folder, list_folder
 from fedgen.files.workbook import file_of
 from fedgen.old_names import old_functions
 

@@ -11,9 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    with_retries,
-)
+from fedgen.files.shared.outages import with_retries
 
 MOST_BYTES = 1 << 30
 """The maximum size of a text file, also after decompression."""

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
-from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.objects import is_reference, lookup
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import STREAM_LIMIT_MB, limiting_streams
 from fedgen.files.keys import put
+from fedgen.files.shared.outages import raise_if_unreadable
 from fedgen.settings.choice import Choice, PartKind, name_of
 from fedgen.settings.conditions import WITH_LOGITS
 from fedgen.settings.label_kinds import METRICS_OF_NUMBERS, WITH_KIND, is_regression_loss
@@ -35,7 +37,7 @@ def _with_client_defaults(tables: Mapping[str, object]) -> Table:
     if not isinstance(data, Mapping) or "dataset" not in data or {"clients", "partition"} <= data.keys():
         return dict(tables)
     defaults: Table = {}
-    with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
+    with _ignoring_invalid_data():
         source = _build_source(data["dataset"])
         is_custom = source.has_custom_samples and _value(tables, "training", "compute_loss")
         if is_custom and not data.get("label"):
@@ -59,7 +61,7 @@ def _with_binary_classes(tables: Table) -> Table:
     if "reading" in dataset:  # stored settings have been through this step, and must open without their files
         return tables
     has_builtin_model = (_value(tables, "model", "name") or "mlp") in WITH_LOGITS  # with an output for each class
-    with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
+    with _ignoring_invalid_data():
         if has_builtin_model or not _has_regression_loss(tables):
             return tables
         metrics = [str(name_of(metric)) for metric in _value(tables, "model", "metrics") or ()]
@@ -96,7 +98,7 @@ def _source_of_numbers(tables: Mapping[str, object]) -> Any:
     name = name_of(dataset)
     if not isinstance(name, str) or name not in (*WITH_KIND, "encoded"):
         return None
-    with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
+    with _ignoring_invalid_data():
         source = _build_source(dataset)
         if _has_regression_loss(tables):
             source = source.for_regression()
@@ -108,6 +110,16 @@ def _has_regression_loss(tables: Mapping[str, object]) -> bool:
     name = str(name_of(_value(tables, "model", "loss")))
     # The user's own object may be named like a loss of torch, but only the latter is found as its `function`.
     return is_regression_loss(name) and (not is_reference(name) or hasattr(registry.find("loss", name), "function"))
+
+
+@contextmanager
+def _ignoring_invalid_data() -> Iterator[None]:
+    """Leave errors to validation and loading, which name their settings. An outage would change a default silently."""
+    try:
+        yield
+    except Exception as error:
+        raise_if_unreadable(error)
+        raise_if_bug()
 
 
 def _build_source(dataset: object) -> Any:

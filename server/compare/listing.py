@@ -10,10 +10,7 @@ from statistics import fmean
 
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import meant_by
-from fedgen.files.shared.outages import (
-    Unavailable,
-    is_file,
-)
+from fedgen.files.shared.outages import Unavailable, is_file
 from fedgen.server.compare.runs import NOT_BEGUN, REFUSED
 from fedgen.server.formatting import (
     STATE_MARKS,

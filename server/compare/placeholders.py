@@ -10,9 +10,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from fedgen.files.keys import get, put
-from fedgen.files.shared.outages import (
-    is_file,
-)
+from fedgen.files.shared.outages import is_file
 from fedgen.server.compare.differences import (
     SEED,
     Config,

@@ -16,9 +16,7 @@ from statistics import fmean
 
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
-from fedgen.files.shared.outages import (
-    is_file,
-)
+from fedgen.files.shared.outages import is_file
 from fedgen.server.compare.differences import complete_settings, result_affecting_settings, unset_other_modes
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels

@@ -7,9 +7,7 @@ import tomllib
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
-from fedgen.files.shared.outages import (
-    read_utf8,
-)
+from fedgen.files.shared.outages import read_utf8
 from fedgen.server.store.file_names import EXPERIMENT
 from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
 from fedgen.settings.choice import name_of

@@ -12,9 +12,7 @@ from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.federation import Federation
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
-from fedgen.files.shared.outages import (
-    Unavailable,
-)
+from fedgen.files.shared.outages import Unavailable
 from fedgen.server.rounds.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.checkpointing import Recovery
 from fedgen.server.run.notes.after_training import (

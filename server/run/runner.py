@@ -29,11 +29,7 @@ from fedgen.custom.tracebacks import Trace, describe_exception, place_of, trace_
 from fedgen.errors import GPU_ASSERTION, FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.files.shared.outages import (
-    OUTAGE_ADVICE,
-    Unavailable,
-    is_passing,
-)
+from fedgen.files.shared.outages import OUTAGE_ADVICE, Unavailable, is_passing
 from fedgen.files.shared.ownership import TakenOver
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes

@@ -20,9 +20,7 @@ from fedgen.federation.defaults.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import (
-    exists,
-)
+from fedgen.files.shared.outages import exists
 from fedgen.files.shared.ownership import TakenOver, signature_in, signer
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import restoring_torch_settings

@@ -24,11 +24,7 @@ from fedgen.clients.remote_tensors import Remote, move_tensor
 from fedgen.clients.sharded_tables import Sharded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.atomic import writing
-from fedgen.files.shared.outages import (
-    list_folder,
-    reading,
-    with_retries,
-)
+from fedgen.files.shared.outages import list_folder, reading, with_retries
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger

@@ -20,10 +20,7 @@ from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import Unwritable, writing
-from fedgen.files.shared.outages import (
-    reading,
-    with_retries,
-)
+from fedgen.files.shared.outages import reading, with_retries
 from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import on_host, place_rows
 from fedgen.parameters import Array, Tensors

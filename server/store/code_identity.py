@@ -17,10 +17,7 @@ from typing import Any
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.analysis.job_environment import describes_job
-from fedgen.files.shared.outages import (
-    exists,
-    status_of,
-)
+from fedgen.files.shared.outages import exists, status_of
 from fedgen.server.formatting import clip_text, join_words
 from fedgen.server.store.file_names import MAIN, METRICS, RESULT
 from fedgen.server.store.moved_project import FOLDER, recorded_sources

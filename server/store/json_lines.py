@@ -11,9 +11,7 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    reading,
-)
+from fedgen.files.shared.outages import reading
 from fedgen.server.store.file_names import RESOLVED
 
 Line = Table

@@ -14,12 +14,7 @@ from pathlib import Path
 from fedgen.basics.json_types import Json
 from fedgen.errors import SettingError
 from fedgen.files.atomic import Unwritable, write_text, writing
-from fedgen.files.shared.outages import (
-    exists,
-    read_bytes,
-    size_of,
-    with_retries,
-)
+from fedgen.files.shared.outages import exists, read_bytes, size_of, with_retries
 from fedgen.files.shared.ownership import check_owner
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, METRICS, UPDATES

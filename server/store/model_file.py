@@ -8,9 +8,7 @@ from pathlib import Path
 from torch import Tensor
 
 from fedgen.federation.components import Components
-from fedgen.files.shared.outages import (
-    with_retries,
-)
+from fedgen.files.shared.outages import with_retries
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.server.store.tensor_file import Pieces, save_tensors

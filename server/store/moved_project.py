@@ -16,6 +16,7 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, paths
+from fedgen.files.shared.outages import exists, is_file, is_folder
 
 FOLDER = "folder"
 """In environment.json: the run's folder at the time when its paths were recorded."""
@@ -62,7 +63,7 @@ def move_of(recorded: str | None, folder: Path) -> Move | None:
 def _in_this_pod(recorded: str) -> Path:
     """Return a recorded path, or its present one if it was in the ConfigMap of an earlier pod."""
     path, linked = Path(recorded), Path(VOLUME_VERSION.sub("..data", recorded))
-    return linked.resolve() if linked != path and linked.exists() else path
+    return linked.resolve() if linked != path and exists(linked) else path
 
 
 def search_path_of(environment: Mapping[str, Any], folder: Path) -> tuple[str, ...]:
@@ -75,7 +76,7 @@ def search_path_of(environment: Mapping[str, Any], folder: Path) -> tuple[str, .
         moved = [move.new / recorded.relative_to(move.old)] if move and recorded.is_relative_to(move.old) else []
         # Earlier versions recorded no folder, and a run may have been renamed too.
         places = [*moved, recorded, *(folder.resolve().parents if modules else ())]
-        complete = (place for place in places if place.is_dir() and all((place / each).is_file() for each in modules))
+        complete = (place for place in places if is_folder(place) and all(is_file(place / each) for each in modules))
         return next(complete, recorded)
 
     return tuple(str(located(_in_this_pod(str(path)))) for path in environment.get("search_path", ()))
@@ -87,7 +88,7 @@ def recorded_sources(environment: Mapping[str, Any], folder: Path) -> dict[str, 
 
     def located(file: Path) -> Path:
         moved = move.new / file.relative_to(move.old) if move and file.is_relative_to(move.old) else file
-        return moved if moved.is_file() else file
+        return moved if is_file(moved) else file
 
     sources = (environment.get("code") or {}).items()
     return {name: {**source, "file": str(located(_in_this_pod(source["file"])))} for name, source in sources}

@@ -30,11 +30,7 @@ from fedgen.data.index_lists import KEY
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
 from fedgen.files.measurements import key_of, load_or_measure
-from fedgen.files.shared.outages import (
-    is_file,
-    read_bytes,
-    reading,
-)
+from fedgen.files.shared.outages import is_file, read_bytes, reading
 from fedgen.server.store.code_identity import Sources
 from fedgen.server.store.file_names import CARD, MAIN, RESULT
 from fedgen.server.store.pickled_objects import dumps

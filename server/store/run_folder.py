@@ -21,14 +21,7 @@ from fedgen.custom.objects import REFERENCE
 from fedgen.errors import SettingError
 from fedgen.files.atomic import NEEDED_OPERATIONS, UNSUPPORTED, writing
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import (
-    OUTAGE_ADVICE,
-    exists,
-    is_file,
-    is_passing,
-    read_utf8,
-    with_retries,
-)
+from fedgen.files.shared.outages import OUTAGE_ADVICE, exists, is_file, is_passing, read_utf8, with_retries
 from fedgen.files.shared.ownership import LOCK, OWNER, Claim, bound_by, check_owner, release
 from fedgen.server.store import file_names
 from fedgen.server.store.logs import remedy

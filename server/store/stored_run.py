@@ -18,10 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
-from fedgen.files.shared.outages import (
-    is_file,
-    read_utf8,
-)
+from fedgen.files.shared.outages import is_file, read_utf8
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
 from fedgen.server.formatting import measures, members_of, numbers, printable
 from fedgen.server.store import old_formats

@@ -15,10 +15,7 @@ from pathspec import GitIgnoreSpec
 
 from fedgen.clients.project.files import CONFIGURATION, OUTPUT
 from fedgen.custom.origin import is_user_code
-from fedgen.files.shared.outages import (
-    if_permitted,
-    reading,
-)
+from fedgen.files.shared.outages import if_permitted, reading
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
 from fedgen.server.pools.project.mentions import Mentions

@@ -21,9 +21,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.files.shared.outages import (
-    Unavailable,
-)
+from fedgen.files.shared.outages import Unavailable
 from fedgen.files.shared.ownership import TakenOver
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping

@@ -11,9 +11,7 @@ from fedgen.basics.sample_loading import ReadingReport
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable, write_json
-from fedgen.files.shared.outages import (
-    Unavailable,
-)
+from fedgen.files.shared.outages import Unavailable
 from fedgen.rows import SLICE
 from fedgen.server.formatting import format_count, members_of
 from fedgen.server.run.backend import blocks_a_round, clients_a_round

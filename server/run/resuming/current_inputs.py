@@ -17,10 +17,7 @@ from fedgen.clients.project.files import CONFIGURATION
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import write_json
-from fedgen.files.shared.outages import (
-    if_permitted,
-    read_bytes,
-)
+from fedgen.files.shared.outages import if_permitted, read_bytes
 from fedgen.server.pools.project.files import FEW_FILES, MAX_LIST_BYTES
 from fedgen.server.pools.project.layout import ProjectLayout
 from fedgen.server.run.resuming.code_mentions import CodeMentions

@@ -11,9 +11,7 @@ from fedgen.custom import objects
 from fedgen.custom.object_names import check_unchanged
 from fedgen.errors import SettingError
 from fedgen.files.keys import paths
-from fedgen.files.shared.outages import (
-    exists,
-)
+from fedgen.files.shared.outages import exists
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun

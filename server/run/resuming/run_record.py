@@ -40,10 +40,7 @@ from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.files.reading_day import reading_day
-from fedgen.files.shared.outages import (
-    exists,
-    raise_if_unreadable,
-)
+from fedgen.files.shared.outages import exists, raise_if_unreadable
 from fedgen.machine.device import gpu_model
 from fedgen.machine.linux import processor_name
 from fedgen.network.topology.round_graphs import GossipNetwork

@@ -35,9 +35,7 @@ from fedgen.federation.model.stored_module import module_with
 from fedgen.federation.model.unprobed_model import is_pretrained, unprobed_model
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.folders import data_folder
-from fedgen.files.shared.outages import (
-    exists,
-)
+from fedgen.files.shared.outages import exists
 from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.machine.random_generator import isolated_rng, seed_rng

@@ -24,9 +24,7 @@ from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.federation.samples import reusing_data
 from fedgen.files.progress import reporting_to
-from fedgen.files.shared.outages import (
-    exists,
-)
+from fedgen.files.shared.outages import exists
 from fedgen.files.shared.ownership import Claim, bound_by, check_owner
 from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.on_ray.ray_workers import workers_kept

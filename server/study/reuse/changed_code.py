@@ -19,9 +19,7 @@ from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.federation.samples import reusing_data
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.files.atomic import write_json
-from fedgen.files.shared.outages import (
-    is_file,
-)
+from fedgen.files.shared.outages import is_file
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.formatting import format_count, join_words
 from fedgen.server.run.coordinator import preparing_on_worker

@@ -18,9 +18,7 @@ from fedgen.federation.data.client_split import divide_dataset
 from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
-from fedgen.files.shared.outages import (
-    is_file,
-)
+from fedgen.files.shared.outages import is_file
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples

@@ -21,10 +21,7 @@ from fedgen.attacks.custom_attack import FunctionAttack
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.origin import names_custom_code
 from fedgen.files.keys import get
-from fedgen.files.shared.outages import (
-    is_file,
-    read_utf8,
-)
+from fedgen.files.shared.outages import is_file, read_utf8
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id

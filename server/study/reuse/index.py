@@ -26,10 +26,7 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    exists,
-    read_bytes,
-)
+from fedgen.files.shared.outages import exists, read_bytes
 from fedgen.server.compare.differences import as_hashable, changed_settings, is_within, result_affecting_settings
 from fedgen.server.compare.labels import format_distinctly
 from fedgen.server.formatting import format_count

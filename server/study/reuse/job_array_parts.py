@@ -11,10 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    exists,
-    is_folder,
-)
+from fedgen.files.shared.outages import exists, is_folder
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id

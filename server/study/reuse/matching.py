@@ -23,6 +23,7 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import exists, is_folder
 from fedgen.server.compare.differences import result_affecting_settings
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
@@ -48,8 +49,8 @@ class StoredRuns:
     """The runs that earlier commands have planned in a study's folder. There are none if the folder is new."""
 
     def __init__(self, folder: Path) -> None:
-        exists = (folder / file_names.STUDY).exists()
-        self.index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
+        is_stored = exists(folder / file_names.STUDY)
+        self.index = Index.read(folder) if is_stored else Index(folder, name="", base={}, axes=(), runs={})
         self._settings_by_name = {name: StoredSettings.read(self.index, name) for name in self.index.runs}
         all_stored = self._settings_by_name.values()
         superseded = filter(None, map(StoredSettings.of_folder, superseded_runs(folder)))  # their defaults stay too
@@ -168,7 +169,7 @@ class StoredRuns:
     def differing_stored_values(self, run: PlannedRun) -> Table:
         """Return {dotted key: stored value} of the settings in which a matched run differs from its folder."""
         stored = self._settings_by_name.get(run.name)
-        if stored is None or not (self.index.folder / file_names.RUNS / run.name).is_dir():
+        if stored is None or not is_folder(self.index.folder / file_names.RUNS / run.name):
             return {}
         reported_elsewhere = {LEGACY_ARGUMENTS_KEY, *DATA_READER_KEYS}
         keys = stored.differing_keys(run.experiment) - reported_elsewhere

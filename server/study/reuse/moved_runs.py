@@ -11,9 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    raise_if_unreadable,
-)
+from fedgen.files.shared.outages import raise_if_unreadable
 from fedgen.server.run.resuming.moved_experiment import at_paths
 from fedgen.server.store import own_sources
 from fedgen.server.store.moved_project import Paths, as_tuple, is_move, texts_in, with_paths

@@ -7,9 +7,7 @@ from pathlib import Path
 
 from fedgen.custom import objects
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    exists,
-)
+from fedgen.files.shared.outages import exists
 from fedgen.server.compare.differences import is_within
 from fedgen.server.run.resuming.object_values import ChangedObject, find_changed_objects
 from fedgen.server.store import file_names

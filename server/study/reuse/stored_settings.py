@@ -18,9 +18,7 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import put
-from fedgen.files.shared.outages import (
-    read_utf8,
-)
+from fedgen.files.shared.outages import read_utf8
 from fedgen.server.compare.differences import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.corrections import LABEL_RANKS

@@ -20,9 +20,7 @@ from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import (
-    read_bytes,
-)
+from fedgen.files.shared.outages import read_bytes
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_test.criteria import ATTACK_FREE, NO_ATTACK
 from fedgen.server.compare.stress_test.paper import write_for_paper

@@ -7,10 +7,7 @@ from pathlib import Path
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.files.shared.outages import (
-    exists,
-    is_file,
-)
+from fedgen.files.shared.outages import exists, is_file
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import StoredRun

@@ -12,6 +12,7 @@ import shutil
 import signal
 import sys
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from failing_files import Faults
@@ -48,8 +49,9 @@ class Rounds(fedgen.Observer):
 
 
 def experiment_in(home, **tables):
+    """Its clients and partition follow from the files, which are therefore read here too."""
     return fedgen.Experiment(
-        data={"dataset": {"name": "table", "path": str(home / "clients")}, "clients": 2, "partition": "natural"},
+        data={"dataset": {"name": "table", "path": str(home / "clients")}},
         model={"name": "logistic", "metrics": ["accuracy"]},
         federation={"rounds": ROUNDS, "evaluate_every": 1},
         runtime={"backend": "serial", "checkpoint_every": 2},
@@ -68,11 +70,11 @@ class NewRun:
 
     def __init__(self, home):
         self.folder = home / "run"
-        self.experiment = experiment_in(home, training={"method": "scaffold", "steps": 1})
+        self.experiment = partial(experiment_in, home, training={"method": "scaffold", "steps": 1})
         self.rounds = Rounds()
 
     def call(self):
-        fedgen.run(self.experiment, self.folder, resume=True, observers=[self.rounds], progress=False)
+        fedgen.run(self.experiment(), self.folder, resume=True, observers=[self.rounds], progress=False)
 
     def outcome(self):
         return contents_of(self.folder)
@@ -82,7 +84,7 @@ class Resume(NewRun):
     def __init__(self, home):
         super().__init__(home)
         with suppress(fedgen.RunStopped):
-            fedgen.run(self.experiment, self.folder, observers=[Stop()], progress=False)
+            fedgen.run(self.experiment(), self.folder, observers=[Stop()], progress=False)
 
     def outcome(self):
         first_round = min(self.rounds.seen, default=STOPPED_AFTER)
@@ -95,14 +97,14 @@ class RestartedSweep:
 
     def __init__(self, home):
         self.folder = home / "study"
-        self.experiment = experiment_in(home, training={"steps": 1}, aggregation={"rule": "scaled_mean:rule"})
+        self.experiment = partial(experiment_in, home, training={"steps": 1}, aggregation={"rule": "scaled_mean:rule"})
         self.call(seeds=2)
         self.begun = sorted(self.folder.glob("runs/*"))
         (self.begun[1] / "result.json").unlink()
         max(self.begun[1].glob("checkpoints/*")).unlink()
 
     def call(self, seeds=3):
-        study = fedgen.sweep(self.experiment, out=self.folder, seeds=seeds, rerun_changed=True, progress=False)
+        study = fedgen.sweep(self.experiment(), out=self.folder, seeds=seeds, rerun_changed=True, progress=False)
         if [run.state for run in study.planned] != ["completed"] * seeds:
             raise fedgen.FedgenError("the study reports a run that has not completed")
 
@@ -166,3 +168,13 @@ def test_a_failed_operation_changes_no_result(home, scenario, kind):
             wrong[number, faults.failed] = outcome
     print(f"{len(numbers)} of {count} operations, which have {len(one_per_caller)} callers")
     assert not wrong
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+def test_a_failed_operation_changes_no_default(home, kind):
+    with Faults(home).active() as undisturbed:
+        expected = experiment_in(home).identity
+    assert undisturbed.operations
+    for number in range(len(undisturbed.operations)):
+        with suppress(fedgen.FedgenError, OSError), Faults(home, number, *ERRORS[kind]).active() as faults:
+            assert experiment_in(home).identity == expected, faults.failed

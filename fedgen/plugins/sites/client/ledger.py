@@ -13,9 +13,7 @@ from pathlib import Path
 from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.files.atomic import sync
-from fedgen.files.shared.outages import (
-    size_of,
-)
+from fedgen.files.shared.outages import size_of
 from fedgen.privacy.ledger import epsilon_of
 
 FILE = "ledger.jsonl"

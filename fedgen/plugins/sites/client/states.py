@@ -24,10 +24,7 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.files.atomic import atomic_path
-from fedgen.files.shared.outages import (
-    exists,
-    list_folder,
-)
+from fedgen.files.shared.outages import exists, list_folder
 from fedgen.files.toml_json import read_json
 from fedgen.parameters import Tensors, canonical
 from fedgen.plugins.sites.client.keys import public_keys_of
