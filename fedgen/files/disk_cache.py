@@ -23,10 +23,10 @@ class DiskCache:
     _cannot_lock: bool = False
 
     def get(self, key: bytes) -> bytes | None:
+        row = None
         with self._ignoring_failure():
             row = self._connect().execute("SELECT value FROM shelf WHERE key = ?", (key,)).fetchone()
-            return None if row is None else bytes(row[0])
-        return None
+        return None if row is None else bytes(row[0])
 
     def keep(self, key: bytes, value: bytes) -> None:
         with self._ignoring_failure():

@@ -25,12 +25,16 @@ def files_below(folder: Path) -> list[Path]:
     files: list[Path] = []
     waiting = [folder]
     while waiting:
-        for path in if_permitted(partial(list_folder, waiting.pop()), default=[]):
+        for path in _list_if_permitted(waiting.pop()):
             if is_file(path):
                 files.append(path)
             elif is_folder(path) and not _leads_back(path, folder):
                 waiting.append(path)
     return sorted(files)
+
+
+def _list_if_permitted(folder: Path, pattern: str = "*") -> list[Path]:
+    return if_permitted(partial(list_folder, folder, pattern), default=[])
 
 
 def _leads_back(path: Path, top: Path) -> bool:
@@ -105,7 +109,7 @@ def _glob(root: Path, found: PurePath, parts: tuple[str, ...]) -> Iterator[PureP
         if pattern == "**":  # any number of folders
             yield from _glob(root, found, rest)
             rest = parts
-        for path in if_permitted(partial(list_folder, root / found, pattern), default=[]):
+        for path in _list_if_permitted(root / found, pattern):
             if pattern.startswith(".") or not path.name.startswith("."):
                 yield from _glob(root, found / path.name, rest)
 

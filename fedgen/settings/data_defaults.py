@@ -102,7 +102,8 @@ def _source_of_numbers(tables: Mapping[str, object]) -> Any:
         source = _build_source(dataset)
         if _has_regression_loss(tables):
             source = source.for_regression()
-        return source if source.has_numeric_targets(_data_folder(tables)) else None
+        if source.has_numeric_targets(_data_folder(tables)):
+            return source
     return None
 
 

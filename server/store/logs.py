@@ -62,8 +62,13 @@ class Journal:
         self._tables: dict[str, str] = {}
 
     def _open_all(self) -> None:
-        for name in (METRICS, EVENTS, *(name for name in OPTIONAL if exists(self._folder / name))):
-            self._open(name)
+        names = (METRICS, EVENTS, *(name for name in OPTIONAL if exists(self._folder / name)))
+        try:
+            for name in names:
+                self._open(name)
+        except Unwritable:
+            self.close()
+            raise
 
     def _open(self, name: str) -> None:
         path = self._folder / name

@@ -50,7 +50,7 @@ class NamedInputs:
         """Return the input files that differ, and the guesses that do."""
         written, patterns = {**self.written, **other.written}, {**self.patterns, **other.patterns}
         differing = _differing(self.files, other.files) - written.keys()
-        forbidden = {name for name, value in other.files.items() if not value}  # they may be unchanged
+        forbidden = {name for name, value in (*self.files.items(), *other.files.items()) if not value}  # may be equal
         inputs = differing.intersection(self.read, other.read) - forbidden
         new_or_gone = (self.files.keys() ^ other.files.keys()) & patterns.keys()
         outputs = {name for name in new_or_gone if _names_an_output(patterns[name], name, written)}

@@ -102,7 +102,7 @@ def compile_helper(function: F) -> F:
 def compile_cached(function: F) -> F:
     """Apply numba.njit to a kernel that Python calls, with a disk cache for as long as that works."""
     try:
-        compiled = numba.njit(cache=True, nogil=True, error_model="numpy")(function)
+        compiled = cast(F, numba.njit(cache=True, nogil=True, error_model="numpy")(function))
     except RuntimeError:  # numba found no writable folder
         return compile_helper(function)
 

@@ -17,7 +17,7 @@ from fedgen.clients.project.files import CONFIGURATION
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import write_json
-from fedgen.files.shared.outages import if_permitted, read_bytes
+from fedgen.files.shared.outages import Unavailable, if_permitted, read_bytes
 from fedgen.server.pools.project.files import FEW_FILES, MAX_LIST_BYTES
 from fedgen.server.pools.project.layout import ProjectLayout
 from fedgen.server.run.resuming.code_mentions import CodeMentions
@@ -93,6 +93,8 @@ class CurrentInputs:
         others = {name: _hash(path) for name, path in paths.items() if path}
         patterns = {name: pattern for name, pattern in before.patterns.items() if name in others}
         files = {**self.record.files, **others}
+        if forbidden := next((name for name in before.read if files.get(name) == ""), None):
+            raise Unavailable(f"{forbidden}, which the run has read, cannot be read now; let this user read it")
         patterns = {**self.record.patterns, **patterns}
         return replace(self.record, files=files, patterns=patterns, written=before.written, read=before.read)
 

@@ -85,8 +85,8 @@ class FileSearch:
         return files
 
     def locate(self, name: str) -> Path | None:
-        """Return the file that was recorded under this name, if it still exists."""
-        return next(filter(_is_file, (folder / name for folder in self.folders)), None)
+        """Return the file that was recorded under this name, if it still exists. Raises Unavailable."""
+        return next(filter(is_file, (folder / name for folder in self.folders)), None)
 
     def _name_of(self, path: Path) -> str:
         for folder in self.folders:

@@ -170,6 +170,18 @@ def test_a_failed_operation_changes_no_result(home, scenario, kind):
     assert not wrong
 
 
+@pytest.mark.extra
+@pytest.mark.parametrize("operation", ["stat", "open"])
+def test_an_input_that_may_not_be_read_for_a_while_repeats_no_run(home, operation):
+    case = RestartedSweep(home)
+    faults = Faults(home, 0, errno.EACCES, lasts=True)
+    faults.operations.append((operation, str(home / "scale.txt")))
+    with faults.active(), pytest.raises(fedgen.FedgenError, match=r"scale\.txt.* cannot be read now"):
+        case.call()
+    case.call()
+    assert not (case.folder / "superseded").exists()
+
+
 @pytest.mark.parametrize("kind", ERRORS)
 def test_a_failed_operation_changes_no_default(home, kind):
     with Faults(home).active() as undisturbed:
