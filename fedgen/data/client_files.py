@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -215,7 +216,10 @@ def _warn_of_untested(train: FileSplit, test: FileSplit) -> Iterator[str]:
 
 def _files_beside(files: Sequence[Path], suffixes: tuple[str, ...]) -> list[Path]:
     """Return the other readable files in the folders of these files."""
-    entries = {entry for home in {file.parent for file in files} if is_folder(home) for entry in visible(home)}
+    entries: set[Path] = set()
+    for home in {file.parent for file in files}:
+        with suppress(OSError):  # the files of a folder may be readable although it cannot be listed
+            entries.update(visible(home))
     return sorted(entry for entry in entries.difference(files) if _is_readable(entry, suffixes))
 
 

@@ -208,6 +208,15 @@ def test_a_pattern_warns_of_the_test_files_beside_its_own(experiment, write, nam
     assert not split_warnings(fedgen.load_data(experiment(pattern, test=0.2)))
 
 
+def test_a_pattern_needs_no_permission_to_list_the_clients_folders(experiment, write, monkeypatch):
+    def refuse(folder):
+        raise PermissionError(folder)
+
+    write(["north/train", "south/train"])
+    monkeypatch.setattr("fedgen.data.client_files.visible", refuse)
+    assert fedgen.load_data(experiment("data/*/train.csv")).clients == ("north", "south")
+
+
 def test_a_folder_per_client_is_read_by_the_pattern_that_its_refusal_gives(experiment, write):
     write(["north/train", "south/train"])
     for files in ("data", ["data/north", "data/south"]):
