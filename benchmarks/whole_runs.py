@@ -5,6 +5,7 @@ FEDGEN_DATA_DIR=... python -m benchmarks.whole_runs [--tiny] [--repeats N] [--ba
 Both sides have the same data, initial weights, graph and schedule. Each repeat has another seed for the batches.
 A measurement is a new fork with one thread on one core, in which torch, fedgen and the data are loaded before the clock
 starts. fedgen's fixed costs are its time before the first round and after the last, until it has returned the model.
+They include FedSyn's feature network, which the first evaluation trains for all.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from io import StringIO
 from pathlib import Path
 from statistics import mean, median
 from typing import Any
+from unittest.mock import patch
 
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS="1")  # before torch is imported
 
@@ -165,19 +167,39 @@ def measure_plain(workload: Workload, data: user.Data, seed: int) -> Measurement
     return Measurement(cpu_seconds() - start, memory_mb("VmHWM") - memory, accuracy)
 
 
+def time_feature_network(clock: Any) -> None:
+    """Let the clock time what a GAN's first evaluation does for all: train a network, and embed the real samples."""
+    from fedgen.judging.judge import RealReference
+
+    build_reference = RealReference.of
+
+    def build_and_time(*arguments: Any) -> RealReference:
+        start = cpu_seconds()
+        reference = build_reference(*arguments)
+        clock.feature_network_s += cpu_seconds() - start
+        return reference
+
+    patch.object(RealReference, "of", build_and_time).start()  # until this fork ends
+
+
 def measure_fedgen(checkout: Path, workload: Workload, data: user.Data, seed: int) -> Measurement:
     memory = memory_mb("VmRSS")
     sys.path.insert(0, str(checkout))
     from fedgen import Experiment, Observer, run, sweep
 
     class Clock(Observer):
+        feature_network_s = 0.0
+
         def start(self, plan: object) -> None:
             self.first = cpu_seconds()
 
         def round(self, record: object) -> None:
             self.last = cpu_seconds()
 
-    clock, start = Clock(), cpu_seconds()
+    clock = Clock()
+    if "generator" in workload.settings.get("model", {}):
+        time_feature_network(clock)
+    start = cpu_seconds()
     experiment = Experiment(experiment={"seed": seed}, **settings_of(workload, data))
     if workload.seeds:
         print(sweep(experiment, out="sweep", seeds=[seed * workload.seeds + each for each in range(workload.seeds)]))
@@ -186,7 +208,10 @@ def measure_fedgen(checkout: Path, workload: Workload, data: user.Data, seed: in
     seconds, added_mb = cpu_seconds() - start, memory_mb("VmHWM") - memory
     results = [json.loads(file.read_text()) for file in sorted(Path().rglob("result.json"))]
     accuracy = mean(each["metrics"].get("accuracy", each["metrics"].get("tstr_knn_accuracy")) for each in results)
-    fixed_seconds = None if workload.seeds else seconds - (clock.last - clock.first)
+    fixed_seconds = None
+    if not workload.seeds:
+        in_rounds_s = clock.last - clock.first - clock.feature_network_s
+        fixed_seconds = seconds - in_rounds_s
     return Measurement(seconds, added_mb, accuracy, fixed_seconds, results[0]["sha256"])
 
 
