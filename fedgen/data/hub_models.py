@@ -30,6 +30,18 @@ from fedgen.machine.transformers_version import warn_if_too_old
 FILES = ("*.json", "*.txt", "*.model", "*.safetensors", "*.jinja", "README.md")
 """The files of a local model that its hash covers."""
 
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "vocab.json", "vocab.txt")
+PREPROCESSING_FILES = (*TOKENIZER_FILES, "preprocessor_config.json")
+"""A folder with one of these has a tokenizer or an image processor."""
+
+WEIGHT_FILES = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+)
+"""transformers loads the weights of a model from one of these."""
+
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -120,15 +132,36 @@ class HubSnapshot:
             raise SettingError("'hub' stands for the name of a model, such as 'distilbert/distilbert-base-uncased'")
         if not weights and (received := received_files(name)):
             return cls(name, revision or "", received)
-        if local := local_revision(name, revision, "model", _files_in):
+        if local := _local_model(name, revision):
             folder, digest = local
             return cls(name, digest, folder)
         return _of_hub(name, revision, weights or not is_planning())
 
     @classmethod
-    def completed(cls, name: str, commit: str) -> HubSnapshot:
-        """Return a commit whose weights are cached, after fetching its tokenizer and settings if that is possible."""
-        return _fetch(name, commit, weights=False)
+    def of_small_files(cls, name: str, revision: str | None = None) -> HubSnapshot:
+        """Resolve a model for its settings, tokenizer and image processor, without needing or fetching weights."""
+        if name == registry.HUB or received_files(name) or _local_model(name, revision):
+            return cls.of(name, revision, weights=False)
+        is_immutable = revision and COMMIT.fullmatch(revision)  # so that the cache suffices
+        if is_immutable and (cached := _find_cached_with(name, revision, PREPROCESSING_FILES)):
+            return cls(name, cached.name, cached)
+        return cls.completed(name, revision)
+
+    @classmethod
+    def completed(cls, name: str, revision: str | None) -> HubSnapshot:
+        """Fetch the small files of a model of the hub, or take those of the cache if that fails."""
+        # A configuration alone does not show that the model has no tokenizer, as anything may have fetched it.
+        sufficient_files = [*PREPROCESSING_FILES, *WEIGHT_FILES]
+        try:
+            folder = _download_small_files(name, revision)
+            if not any((folder / file).exists() for file in sufficient_files):
+                package("huggingface_hub").model_info(name)  # raises if the download has only looked in the cache
+        except Exception as error:  # from the hub, the network or the disk
+            raise_if_bug()
+            if (cached := _find_cached_with(name, revision, sufficient_files)) is None:
+                raise _fetch_error(error, name, revision) from error
+            folder = cached
+        return cls(name, folder.name, folder)
 
     def record(self) -> dict[str, Json]:
         """Return the model's name, revision, licence and weight hashes."""
@@ -221,6 +254,10 @@ def local_revision(
     return folder, digest
 
 
+def _local_model(name: str, revision: str | None) -> tuple[Path, str] | None:
+    return local_revision(name, revision, "model", _files_in)
+
+
 def _digest_of(folder: Path, files: Iterable[Path]) -> str:
     """Hash files of a folder. They are read again only if their size or time of modification has changed."""
     seen = [(path, path.stat()) for path in sorted(files)]
@@ -258,9 +295,7 @@ def _fetch(name: str, revision: str | None, weights: bool) -> HubSnapshot:
     except Exception as error:  # from the hub, the network or the disk
         raise_if_bug()
         if (cached := _find_cached(name, revision)) is None:
-            for needed in ("transformers", "huggingface_hub"):  # a connection would not help without them
-                package(needed)
-            raise SettingError(f"{name!r} {explain_failure(error, name, revision)}") from error
+            raise _fetch_error(error, name, revision) from error
         folder = cached
     if weights and not _is_complete(folder):
         raise SettingError(
@@ -270,19 +305,35 @@ def _fetch(name: str, revision: str | None, weights: bool) -> HubSnapshot:
     return HubSnapshot(name, folder.name, folder)
 
 
+def _fetch_error(error: Exception, name: str, revision: str | None) -> SettingError:
+    for needed in ("transformers", "huggingface_hub"):  # a connection would not help without them
+        package(needed)
+    return SettingError(f"{name!r} {explain_failure(error, name, revision)}")
+
+
+def _downloader(name: str, is_local: bool) -> Callable[..., Any]:
+    download = package("huggingface_hub").snapshot_download
+    return partial(download, repo_id=name, local_files_only=is_local, tqdm_class=_progress(name))
+
+
+def _download_small_files(name: str, revision: str | None, is_local: bool = False) -> Path:
+    """Fetch a model's card and settings, and the files that its tokenizer asks for; never code."""
+    fetch = _downloader(name, is_local)
+    folder = Path(fetch(revision=revision, allow_patterns=["*.json", "README.md"], ignore_patterns=["*/*"]))
+    if not is_local:
+        with suppress_unless_bug(), quiet():  # a model of images has no tokenizer
+            package("transformers").AutoTokenizer.from_pretrained(name, revision=folder.name, trust_remote_code=False)
+    return folder
+
+
 def _download(name: str, revision: str | None, weights: bool, is_local: bool = False) -> tuple[Path, bool]:
-    """Fetch a model's card and settings, and then only the files that these or transformers ask for; never code.
+    """Fetch a model's small files, and then only the weights that these name.
 
     Large weights are fetched only with `weights`, and `is_local` only looks in the cache. Return the folder, and
     whether the weights were fetched.
     """
-    hub = package("huggingface_hub")
-    fetch = partial(hub.snapshot_download, repo_id=name, local_files_only=is_local, tqdm_class=_progress(name))
-    folder = Path(fetch(revision=revision, allow_patterns=["*.json", "README.md"], ignore_patterns=["*/*"]))
-    fetch = partial(fetch, revision=folder.name)
-    if not is_local:
-        with suppress_unless_bug(), quiet():  # a model of images has no tokenizer
-            package("transformers").AutoTokenizer.from_pretrained(name, revision=folder.name, trust_remote_code=False)
+    folder = _download_small_files(name, revision, is_local)
+    fetch = partial(_downloader(name, is_local), revision=folder.name)
     modules: Any = settings_in(str(folder), "modules.json")  # further layers of a sentence encoder
     others = [f"{module['path']}/{pattern}" for module in modules if module["path"] for pattern in FILES]
     files = [*others, *_weight_files(folder)]
@@ -317,10 +368,20 @@ def _is_complete(folder: Path) -> bool:
 
 def _find_cached(name: str, revision: str | None) -> Path | None:
     """Return the folder of a model that transformers has downloaded, which lacks the files that it does not read."""
+    folder = _find_cached_with(name, revision, ["config.json"])
     with suppress(OSError, ValueError):
-        config = package("huggingface_hub").try_to_load_from_cache(name, "config.json", revision=revision)
-        if isinstance(config, str) and _is_complete(Path(config).parent):
-            return Path(config).parent
+        if folder is not None and _is_complete(folder):
+            return folder
+    return None
+
+
+def _find_cached_with(name: str, revision: str | None, files: Iterable[str]) -> Path | None:
+    """Return the cache's folder of a revision if it has any of these files."""
+    with suppress(OSError, ValueError):
+        for file in files:
+            path = package("huggingface_hub").try_to_load_from_cache(name, file, revision=revision)
+            if isinstance(path, str):
+                return Path(path).parent
     return None
 
 

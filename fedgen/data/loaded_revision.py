@@ -16,6 +16,7 @@ from safetensors import safe_open
 from torch import Tensor
 
 from fedgen.data.hub_models import HubSnapshot, has_weights, origin_of, package, received_files
+from fedgen.errors import SettingError
 
 COMPARED_VALUES = 64
 """The number of values of a matrix, at the start of its last row, by which it is recognised."""
@@ -38,7 +39,7 @@ def loaded_snapshot(model: Any, needed_files: Sequence[str] = (), remedy: str = 
     name = origin_of(model.config)
     commits = [] if received_files(name) else _possible_commits(model)
     if not commits:
-        return HubSnapshot.of(name, weights=False)
+        return small_files_of(model)
     chosen = HubSnapshot.completed(name, commits[0])
     for commit in commits[1:] if needed_files else ():
         other = HubSnapshot.completed(name, commit)
@@ -50,6 +51,18 @@ def loaded_snapshot(model: Any, needed_files: Sequence[str] = (), remedy: str = 
             )
             break
     return chosen
+
+
+def small_files_of(model: Any, revision: str | None = None) -> HubSnapshot:
+    """Return the small files of the model's origin at a revision (default: the latest), or raise SettingError."""
+    try:
+        return HubSnapshot.of_small_files(origin_of(model.config), revision)
+    except SettingError as error:
+        raise SettingError(
+            f"the model object needs the tokenizer or image processor of its origin, but {error}. If you loaded it "
+            "with cache_dir, set the variable HF_HUB_CACHE to that folder before Python starts; or load it from a "
+            "folder that has these files"
+        ) from error
 
 
 def _differ(first: Path, second: Path) -> bool:

@@ -1,14 +1,19 @@
 """A model object gets the tokenizer, image processor and base model of the revision that it was loaded at."""
 
 import json
+import shutil
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import fedgen
+from fedgen.data.hub_models import HubSnapshot
 from fedgen.data.loaded_revision import has_unknown_weights, loaded_commit
-from fedgen.federation.defaults.hub_revisions import pin_revisions
+from fedgen.federation.defaults.hub_revisions import list_hub_models, pin_revisions
 from fedgen.federation.model.hugging_face_objects import _image_format
+from fedgen.files.folders import MODEL_FILES
+from fedgen.server.pools.project.snapshot import snapshot_for
 
 pytestmark = pytest.mark.transformers
 transformers = pytest.importorskip("transformers")
@@ -102,3 +107,67 @@ def test_the_adapter_of_an_earlier_revision_is_exported(publish, tmp_path):
     folder = fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
     assert json.loads((folder / "adapter_config.json").read_text())["revision"] == OLD
     assert OLD in (folder / "README.md").read_text()
+
+
+def with_bin_weights(folder):
+    torch.save(load_file(folder / "model.safetensors"), folder / "pytorch_model.bin")
+    (folder / "model.safetensors").unlink()
+
+
+def without_weights(folder):
+    (folder / "model.safetensors").unlink()
+
+
+@pytest.mark.parametrize("dataset", [{}, {"revision": "main"}, {"tokenizer": NAME}], ids=str)
+@pytest.mark.parametrize("change_cache", [with_bin_weights, without_weights])
+def test_an_object_needs_only_the_small_files_of_the_cache(change_cache, dataset, publish, tmp_path):
+    folder = publish("main", NEW)
+    experiment = experiment_of(load(), tmp_path, **dataset)
+    change_cache(folder)
+    pinned = pin_revisions(experiment)
+    assert (pinned.data.dataset.params["tokenizer"], pinned.data.dataset.params["revision"]) == (NAME, NEW)
+    assert [snapshot.folder for snapshot in list_hub_models(pinned)] == [folder]
+    sent = snapshot_for(pinned, (), is_remote=True).inputs[MODEL_FILES, NAME]
+    assert "tokenizer.json" in [file.path.name for file in sent]
+
+
+def test_a_run_resumes_where_the_weights_beside_its_tokenizer_are_missing(publish, tmp_path):
+    folder = publish("main", NEW)
+    experiment = experiment_of(load(), tmp_path)
+    result = fedgen.run(experiment, tmp_path / "run")
+    without_weights(folder)
+    assert fedgen.resume(result.folder, rounds=2, experiment=experiment).state == "completed"
+
+
+def test_the_image_processor_beside_bin_weights_is_found(publish):
+    folder = publish("main", NEW)
+    (folder / "preprocessor_config.json").write_text(json.dumps({"size": 8, "image_mean": [0.25] * 3}))
+    with_bin_weights(folder)
+    assert _image_format(load(), (3, 8, 8)).mean[0] == 0.25
+
+
+@pytest.mark.parametrize("has_configuration", [False, True])
+def test_an_object_from_another_cache_names_the_variable_to_set(has_configuration, publish, tmp_path, monkeypatch):
+    publish("main", NEW)
+    other_cache = shutil.copytree(tmp_path / "hub", tmp_path / "scratch")
+    for file in (tmp_path / "hub").glob("*/snapshots/*/*"):
+        if not (has_configuration and file.name == "config.json"):
+            file.unlink()
+    experiment = experiment_of(load(cache_dir=other_cache), tmp_path)
+    with pytest.raises(fedgen.SettingError, match=r"cache_dir.*HF_HUB_CACHE"):
+        pin_revisions(experiment)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(other_cache))
+    assert pin_revisions(experiment).data.dataset.params["revision"] == NEW
+
+
+def test_a_tokenizer_is_fetched_without_the_weights(publish, monkeypatch):
+    folder = publish("main", NEW)
+    patterns = []
+
+    def download(allow_patterns, **others):
+        patterns.extend(allow_patterns)
+        return str(folder)
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    assert HubSnapshot.of_small_files(NAME).revision == NEW
+    assert patterns == ["*.json", "README.md"]

@@ -116,7 +116,8 @@ def _pin_preprocessor(
         return {}, model_snapshot
     revision = dataset.params["revision"] or revisions.get(preprocessor)
     is_encoder = preprocessor == dataset.params.get("encoder")  # a tokenizer needs no weights
-    snapshot = HubSnapshot.of(preprocessor, revision, weights=is_encoder)
+    resolve = HubSnapshot.of if is_encoder else HubSnapshot.of_small_files
+    snapshot = resolve(preprocessor, revision)
     return {"revision": snapshot.revision}, snapshot
 
 
@@ -201,10 +202,12 @@ def list_hub_models(experiment: Experiment) -> Iterator[HubSnapshot]:
         uses.append((encoder.name, encoder.params["revision"]))
     for name, last_revision in dict(uses).items():
         if registry.is_pretrained(name):
+            is_only_tokenizer = name == params.get("tokenizer") and [used for used, _ in uses].count(name) == 1
+            resolve = HubSnapshot.of_small_files if is_only_tokenizer else HubSnapshot.of
             others = {revision for used_name, revision in uses if used_name == name} - {last_revision}
             # A study keeps one commit for each name, which is the one that comes last.
             for revision in [*sorted(others, key=str), last_revision]:
-                yield HubSnapshot.of(name, revision)
+                yield resolve(name, revision)
 
 
 def pretrained_record(experiment: Experiment) -> dict[str, Json]:

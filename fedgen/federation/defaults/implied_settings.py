@@ -11,8 +11,8 @@ from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.data.embedded.embeddings import build_component
-from fedgen.data.hub_models import HubSnapshot, origin_of
-from fedgen.data.loaded_revision import loaded_snapshot
+from fedgen.data.hub_models import TOKENIZER_FILES, HubSnapshot, origin_of
+from fedgen.data.loaded_revision import loaded_snapshot, small_files_of
 from fedgen.data.own_images import OwnImages
 from fedgen.data.vision.hub_images import HubImages
 from fedgen.errors import SettingError
@@ -22,8 +22,6 @@ from fedgen.models.hub.images import ImageFormat
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
-
-TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "vocab.json", "vocab.txt")
 
 
 def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
@@ -62,7 +60,7 @@ def _takes_model_tokenizer(experiment: Experiment, snapshot: HubSnapshot) -> boo
     if names_custom_code(name):
         return False  # the data set keeps the user's tokenizer, which cannot be compared
     if registry.is_pretrained(name):
-        folder = str(HubSnapshot.of(name, dataset.params["revision"], weights=False).folder)
+        folder = str(HubSnapshot.of_small_files(name, dataset.params["revision"]).folder)
         vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
         model_vocabulary = from_folder("AutoTokenizer", str(snapshot.folder)).get_vocab()
         if vocabulary == model_vocabulary:
@@ -80,7 +78,7 @@ def _tokenizer_of_object(experiment: Experiment) -> Table:
     if not origin:
         return {}
     if revision := experiment.data.dataset.params["revision"]:
-        snapshot = HubSnapshot.of(origin, revision, weights=False)
+        snapshot = small_files_of(model, revision)
     else:
         snapshot = loaded_snapshot(model, TOKENIZER_FILES, remedy="name the model's revision in data.dataset.revision")
     has_tokenizer = any((snapshot.folder / name).exists() for name in TOKENIZER_FILES)

@@ -114,7 +114,7 @@ def _load_tokenizer(use: ModelUse, model: Any) -> Any:
     with suppress(SettingError):
         if Path(source).is_dir():
             return from_folder("AutoTokenizer", source)
-        snapshot = loaded_snapshot(model) if name is None else HubSnapshot.of(name, revision, weights=False)
+        snapshot = loaded_snapshot(model) if name is None else HubSnapshot.of_small_files(name, revision)
         return from_folder("AutoTokenizer", str(snapshot.folder))
     return None
 

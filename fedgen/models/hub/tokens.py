@@ -24,4 +24,4 @@ class HubTokenizer(SavedTokenizer):
 
     @property
     def home(self) -> str:
-        return str(HubSnapshot.of(self.pretrained, self.revision, weights=False).folder)
+        return str(HubSnapshot.of_small_files(self.pretrained, self.revision).folder)

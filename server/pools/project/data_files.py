@@ -156,7 +156,7 @@ def with_model_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Proje
     origin = origin_of(held.value.config) if is_pretrained_model(held.value) else ""
     with suppress(SettingError):  # this machine lacks the files, too
         if registry.is_pretrained(str(tokenizer)):
-            folders[str(tokenizer)] = HubSnapshot.of(str(tokenizer), revision, weights=False).folder
+            folders[str(tokenizer)] = HubSnapshot.of_small_files(str(tokenizer), revision).folder
         if origin and origin not in folders and not experiment.training.compute_loss:
             folders[origin] = Path(origin) if Path(origin).is_dir() else loaded_snapshot(held.value).folder
     paths = {(MODEL_FILES, name): _absolute(folder) for name, folder in folders.items()}

@@ -447,6 +447,8 @@ def changed_pretrained_model(environment: Mapping[str, Any], experiment: Experim
     weights_by_name = {name: weights for (name, _), weights in weights_by_commit.items()}
     for record in get(environment, "pretrained.models", []):
         name, hashes = record["name"], record["sha256"]
+        if weights_by_commit.get((name, record["revision"])) == {}:  # only its tokenizer is used, and is fetched
+            continue
         weights = weights_by_commit.get((name, record["revision"]), weights_by_name.get(name, {}))
         shared = weights.keys() & hashes.keys()  # a cache may hold other copies, which are not loaded
         if any(weights[file] != hashes[file] for file in shared) or (hashes and not shared):

@@ -13,29 +13,31 @@ from fedgen.federation.defaults import implied_settings
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 
 
-def test_planning_compares_vocabularies_without_large_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    asks_for_weights = []
+@pytest.fixture
+def fetch_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Let the hub have a tokenizer for every name, and return what would fetch weights."""
+    folder = tmp_path / ("0" * 40)
+    folder.mkdir()
+    (folder / "tokenizer.json").touch()
+    monkeypatch.setattr(hub_models, "_download_small_files", lambda name, revision: folder)
+    monkeypatch.setattr(hub_models, "_of_hub", fetch := Mock())
+    return fetch
 
-    def fetch(name: str, revision: str | None, weights: bool) -> hub_models.HubSnapshot:
-        asks_for_weights.append(weights)
-        return hub_models.HubSnapshot(name, "0" * 40, tmp_path)
 
-    monkeypatch.setattr(hub_models, "_of_hub", fetch)
+DATASET = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "owner/large"}
+
+
+def test_vocabularies_are_compared_without_weights(
+    fetch_weights: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(implied_settings, "from_folder", Mock())  # all tokenizers have the same vocabulary
-    dataset = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "owner/large"}
-    experiment = Experiment(data={"dataset": dataset}, model={"name": "owner/small"})
+    experiment = Experiment(data={"dataset": DATASET}, model={"name": "owner/small"})
     snapshot = hub_models.HubSnapshot("owner/small", "1" * 40, tmp_path)
-    with hub_models.without_loading_large_models():
-        assert implied_settings.tokenizer_settings(experiment, snapshot) == {}
-    assert asks_for_weights == [False]
+    assert implied_settings.tokenizer_settings(experiment, snapshot) == {}
+    fetch_weights.assert_not_called()
 
 
-def test_planning_pins_a_tokenizer_without_large_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fetch = Mock(return_value=hub_models.HubSnapshot("owner/large", "0" * 40, tmp_path))
-    monkeypatch.setattr(hub_models, "_of_hub", fetch)
-    dataset = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "owner/large"}
-    with hub_models.without_loading_large_models():
-        pinned = pin_revisions(Experiment(data={"dataset": dataset}))
+def test_a_tokenizer_is_pinned_without_weights(fetch_weights: Mock) -> None:
+    pinned = pin_revisions(Experiment(data={"dataset": DATASET}))
     assert pinned.data.dataset.params["revision"] == "0" * 40
-    _, _, asks_for_weights = fetch.call_args.args
-    assert not asks_for_weights
+    fetch_weights.assert_not_called()
