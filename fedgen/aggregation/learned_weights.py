@@ -103,8 +103,8 @@ class LearnedWeights(BaseRule):
         aggregate, coefficients = combine(logits)
         shares = capped_softmax(logits, self.cap)
         records[places, LOGIT] = logits - np.median(logits)
-        np.add.at(records, (places, ROUNDS), 1)  # a buffer may hold several updates of one client
-        np.add.at(records, (places, TOTAL_WEIGHT), shares * len(shares))
+        np.add.at(records[:, ROUNDS], places, 1)  # a buffer may hold several updates of one client
+        np.add.at(records[:, TOTAL_WEIGHT], places, shares * len(shares))
         memory = {CLIENTS: torch.from_numpy(known), RECORDS: torch.from_numpy(records)}
         diagnostics = Diagnostics(by_row={"weight": torch.from_numpy(shares)})
         return Aggregation(aggregate, coefficients, memory, diagnostics)

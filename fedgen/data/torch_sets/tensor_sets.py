@@ -35,6 +35,7 @@ def _arrays_of(data: Any) -> tuple[Array, Array]:
         x, y = _arrays_of(data.dataset)
         return x[indices], y[indices]
     if type(data) is ConcatDataset:
-        inputs, targets = zip(*(_arrays_of(each) for each in data.datasets if len(each)), strict=True)
+        parts: list[Any] = data.datasets
+        inputs, targets = zip(*(_arrays_of(part) for part in parts if len(part)), strict=True)
         return np.concatenate(inputs), np.concatenate(targets)
     raise TypeError(f"{type(data).__name__} does not consist of tensors")
