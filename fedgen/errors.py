@@ -42,6 +42,10 @@ class SettingError(FedgenError, ValueError):
     """An invalid setting, argument or file, which the user can correct (exit code 2)."""
 
 
+class ClientCountError(SettingError):
+    """The samples cannot be divided among `data.clients` clients."""
+
+
 @with_old_members
 class ErrorCollector:
     """Several errors that are reported together, one per line, up to `MOST_SHOWN`.

@@ -16,7 +16,7 @@ from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.partition import Labels, Ownership, Partition, Shard, Shards
 from fedgen.data.sample_order import recorded_order
 from fedgen.data.targets import Reading
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.folders import OwnFile, locate
 from fedgen.files.toml_json import read_json
 from fedgen.parameters import Array
@@ -58,7 +58,7 @@ class ListedSamples(Partition):
         if clients == 1:  # the centralised baseline
             lists = {"all": np.concatenate([*lists.values()])}
         if len(lists) != clients:
-            raise SettingError(f"{where} has {len(lists)} lists; set data.clients = {len(lists)}")
+            raise ClientCountError(f"{where} has {len(lists)} lists; set data.clients = {len(lists)}")
         return [np.flatnonzero(np.isin(counted[numbers], samples)) for samples in lists.values()]
 
     def owned(self, dataset: Dataset, folder: Path) -> Ownership | None:

@@ -13,7 +13,7 @@ from pydantic import Field
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.partition import Labels, Ownership, Partition, Shards, fill
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.registry import register
 from fedgen.settings import conditions
 from fedgen.settings.history import Historical, Since
@@ -100,7 +100,7 @@ class Domains(Partition):
         generator = generator if self.seed is None else np.random.default_rng(self.seed)
         domains = int(domain.max()) + 1
         if clients < domains:
-            raise SettingError(
+            raise ClientCountError(
                 f"data.partition 'domains': data.clients = {clients} is less than the {domains} domains; ask for at "
                 f"least {domains}"
             )
@@ -111,7 +111,7 @@ class Domains(Partition):
             holders = np.arange(number, clients, domains)
             samples = np.flatnonzero(domain == number)
             if len(samples) < len(holders):
-                raise SettingError(
+                raise ClientCountError(
                     f"data.partition 'domains': domain {number} has {len(samples)} training samples for "
                     f"{len(holders)} clients; lower data.clients or data.validation, or add samples of it"
                 )

@@ -15,7 +15,7 @@ from pydantic import Field
 from fedgen.basics.arrays import Array
 from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.data.targets import Reading
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.categories import encode_names, rank_naturally
 from fedgen.files.table import number
 from fedgen.old_names import with_old_members
@@ -175,7 +175,7 @@ def _deal_sorted(values: Array, clients: int, per_client: int, generator: np.ran
     """Sort the samples by values[s], breaking ties at random, and give each client `per_client` random pieces."""
     pieces = clients * per_client
     if pieces > len(values):
-        raise SettingError(
+        raise ClientCountError(
             f"data.partition.per_client = {per_client} for {clients} clients is more than the {len(values)} samples; "
             "lower it or data.clients"
         )
@@ -227,7 +227,7 @@ class Natural(Partition):
         if clients == 1:  # the centralised baseline
             return [np.arange(len(owner))]
         if len(owners) != clients:
-            raise SettingError(
+            raise ClientCountError(
                 f"data.partition 'natural': the samples are of {len(owners)} clients; set data.clients = {len(owners)}"
             )
         return np.split(np.argsort(owner, kind="stable"), np.bincount(owner).cumsum()[:-1])
@@ -278,7 +278,7 @@ class Few(Partition):
         wanted = clients * self.per_class
         fewest = min(map(len, classes))
         if fewest < wanted:
-            raise SettingError(
+            raise ClientCountError(
                 f"data.partition.per_class = {self.per_class} for {clients} clients is more than the {fewest} samples "
                 "of the smallest class; lower it or data.clients"
             )
@@ -345,7 +345,7 @@ class ClassesPerClient(Partition):
         classes = np.unique(labels)
         per_client = min(self.per_client, len(classes))
         if clients * per_client < len(classes):
-            raise SettingError(
+            raise ClientCountError(
                 f"data.partition 'classes': {clients} clients with {per_client} classes each cannot hold all "
                 f"{len(classes)} classes; raise per_client or data.clients"
             )
@@ -371,7 +371,7 @@ class ClassesPerClient(Partition):
 
 def check_minimum(minimum: int, clients: int, samples: int) -> None:
     if minimum > 1 and minimum * clients > samples:
-        raise SettingError(
+        raise ClientCountError(
             f"data.partition.minimum = {minimum} for {clients} clients is more than the {samples} samples; lower it or "
             "data.clients"
         )

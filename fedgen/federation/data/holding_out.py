@@ -16,7 +16,7 @@ from torch import Tensor
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.partition import Ownership
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.parameters import Array
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
@@ -101,7 +101,7 @@ def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tupl
         held_out.append(shuffled[:count].sort().values)
         training.append(shuffled[count:].sort().values)
     if not any(map(len, held_out)):
-        raise SettingError(
+        raise ClientCountError(
             f"data.client_test = {share}: no client has enough samples to hold one out, the largest has "
             f"{max(map(len, shards))}; raise it or lower data.clients"
         )

@@ -26,7 +26,7 @@ from fedgen.data.index_lists import ListedSamples
 from fedgen.data.partition import LabelPartition, Ownership, Partition, Shard
 from fedgen.data.sample_order import SORTED, recorded_order
 from fedgen.data.targets import given_values
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.federation.target_checks import check_target_types, partitions_by_column, partitions_by_rank, target_types
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
@@ -109,7 +109,7 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
     name = experiment.data.partition.name
     if clients > len(training):
         list_advice = "; with training.compute_loss, clients that are plain lists must come in a dictionary"
-        raise SettingError(
+        raise ClientCountError(
             f"data.clients = {clients} is more than the {len(training)} training samples of {dataset.name!r}; "
             f"lower data.clients or data.validation{list_advice if dataset.kind == 'custom' else ''}"
         )
@@ -126,14 +126,16 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
     except SettingError as error:
         if not dataset.lost_owners:  # sentences on owners without a training sample, who may be the cause
             raise
-        raise SettingError(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
+        kind = ClientCountError if isinstance(error, ClientCountError) else SettingError
+        raise kind(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
     except Exception as error:
         if not names_custom_code(name):
             raise
         raise SettingError(f"data.partition {name!r} failed ({format_exception(error)})") from error
     problem = _shards_problem(shards, clients, len(training))
     if problem:
-        raise SettingError(f"data.partition {name!r}: {problem}")
+        kind = SettingError if len(shards) == clients else ClientCountError
+        raise kind(f"data.partition {name!r}: {problem}")
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
 
 

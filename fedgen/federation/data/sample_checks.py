@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 
@@ -60,7 +60,7 @@ def check_batches(experiment: Experiment, model: Model, counts: Sequence[int], r
         listing = ", ".join(map(str, too_small[:10]))
         simulation_remedy = "lower data.clients, choose another data.partition"
         remedy = "leave them out of names in the file of --sites" if experiment.cross_silo else simulation_remedy
-        raise SettingError(
+        raise ClientCountError(
             f"model.name {because}, and {len(too_small)} of the clients hold no more: {listing}"
             f"{', ...' if len(too_small) > 10 else ''}; {remedy}, or normalise with GroupNorm"
         )

@@ -28,7 +28,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json, Table
 from fedgen.custom.origin import HOME
 from fedgen.data.targets import reading_of
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import ClientCountError, FedgenError, SettingError
 from fedgen.evaluation.units import IN_PER_CENT
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
@@ -386,8 +386,8 @@ class Recorded:
         """Replace an error about `data.clients` if its cause is a change of the data, which no setting can undo."""
         try:
             yield
-        except SettingError as error:
-            if "data.clients" in str(error) and self._has_other_samples():
+        except ClientCountError as error:
+            if self._has_other_samples():
                 raise SettingError(
                     f"the files or samples of data.dataset {self.environment['data']['dataset']!r} have changed since "
                     f"{self.folder} began; restore them, or start a new run"
@@ -402,7 +402,7 @@ class Recorded:
                 return False
             dataset, _ = divide_dataset(experiment, load_dataset(experiment).dataset)
         except SettingError as error:
-            return "data.clients" in str(error)
+            return isinstance(error, ClientCountError)
         return bool(dataset.sha256 != self.environment["data"]["sha256"])
 
     def _is_encoded_again(self, federation: Federation) -> bool:
