@@ -43,7 +43,7 @@ class SettingError(FedgenError, ValueError):
 
 
 class ClientCountError(SettingError):
-    """The samples cannot be divided among `data.clients` clients."""
+    """`data.clients` does not fit the samples, or the run that is resumed."""
 
 
 @with_old_members

@@ -9,7 +9,7 @@ from pathlib import Path
 from fedgen.basics.json_types import Table
 from fedgen.custom import objects
 from fedgen.custom.object_names import check_unchanged
-from fedgen.errors import SettingError
+from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.keys import paths
 from fedgen.files.shared.outages import exists
 from fedgen.server import experiment_file
@@ -113,7 +113,8 @@ def changes_in(
             "torch.manual_seed before you create a module"
         )
     advice = describe_restoring(first.model_dump(mode="json"), given, affecting)
-    raise SettingError(
+    kind = ClientCountError if "data.clients" in affecting else SettingError
+    raise kind(
         f"{recorded.folder} began with {key} = {begun.get(key)!r}, and the experiment has {changes[key]!r}; pass the "
         f"same{f' ({advice})' if advice else ''}, or start a new run{why}"
     )
