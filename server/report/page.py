@@ -5,7 +5,7 @@ Only ``resolved.toml`` is required. Other parts may be missing, in a running or 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedgen.files.atomic import write_text
@@ -52,17 +52,18 @@ from fedgen.server.report.tables import (
     worker_rows,
 )
 from fedgen.server.store.file_names import FIGURES, REPORT
+from fedgen.tracking.record import RoundRecord
 
 MOST_ROWS = 300
 USUAL_COSTS = CostOptions()
 
 
-def write_report(folder: Path, costs: CostOptions = USUAL_COSTS) -> Path:
+def write_report(folder: Path, costs: CostOptions = USUAL_COSTS, known_records: Sequence[RoundRecord] = ()) -> Path:
     """Write report.html and figures/*.svg into a run folder, finished or not, and return the report's path.
 
     Raises ValueError if resolved.toml is unreadable or a log is damaged before its last line, and Unwritable.
     """
-    run = RunFolder.read(Path(folder))
+    run = RunFolder.read(Path(folder), known_records)
     figures = draw(run, costs)
     for name, figure in figures.items():
         if figure.svg:

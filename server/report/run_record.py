@@ -75,9 +75,9 @@ class RunFolder(ShownRun):
     """The folder of a finished, running or killed run. Create it with `read`."""
 
     @classmethod
-    def read(cls, folder: Path) -> RunFolder:
+    def read(cls, folder: Path, known_records: Sequence[RoundRecord] = ()) -> RunFolder:
         """Read every file, so that `notices` are complete."""
-        run = cls(folder)
+        run = cls(folder, known_records=known_records)
         for part in ("config", "environment", "partition", "records", "events", "result", "network", "exhibits"):
             getattr(run, part)
         return run

@@ -64,7 +64,7 @@ def finish(
         result = _evaluate(recovery, run_state, journal, observers, result, scorer)
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
-            result = replace(result, report=try_report(folder, observers))
+            result = replace(result, report=try_report(folder, result.records, observers))
     except (Unwritable, Unreadable, Unavailable) as error:
         first = message if state == "failed" else _with_remedy(recovery, "failed", str(error))
         result = FinalEvaluation(_result(recovery, run_state, "failed", first)).result
@@ -85,7 +85,7 @@ def finish_without_gpu(
     result = replace(_result(recovery, readable, "failed", message), sha256="")
     write_json(recovery.folder / file_names.RESULT, result.to_json())
     if recovery.federation.experiment.tracking.report:
-        result = replace(result, report=try_report(recovery.folder, observers))
+        result = replace(result, report=try_report(recovery.folder, result.records, observers))
     observers.end(result)
     return result
 
@@ -174,7 +174,7 @@ def _with_remedy(recovery: Recovery, state: State, message: str) -> str:
 
 
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
-    records = tuple(read_rounds(recovery.folder))
+    records = tuple(read_rounds(recovery.folder, known=recovery.earlier_rounds))
     initial = read_initial_metrics(recovery.folder)
     warnings = [*logged_warnings(recovery.folder)]
     if state == "degraded":

@@ -267,11 +267,15 @@ def offsets_with_ending(folder: Path, offsets: dict[str, int]) -> dict[str, int]
     return {**offsets, EVENTS: end}
 
 
-def read_rounds(folder: Path, notices: list[str] | None = None) -> list[RoundRecord]:
-    """Read the round records of a run. Raises SettingError for a line that is damaged or has another version."""
+def read_rounds(folder: Path, notices: list[str] | None = None, known: Sequence[RoundRecord] = ()) -> list[RoundRecord]:
+    """Read the round records of a run. Raises SettingError for a line that is damaged or has another version.
+
+    `known` are its first records, if the caller has them. They are neither parsed nor held in memory again.
+    """
     path = folder / METRICS
-    rounds = []
-    for number, line in enumerate(parse_lines(path, whole_lines(path, notices)), 1):
+    lines = whole_lines(path, notices)
+    rounds = [record for record, _ in zip(known, lines, strict=False)]
+    for number, line in enumerate(parse_lines(path, lines), len(rounds) + 1):
         try:
             rounds.append(RoundRecord.from_json(old_formats.metrics_line(line)))
         except ValueError as error:

@@ -14,7 +14,7 @@ class ShownRun(StoredRun):
 
     @lazy_property
     def _stored(self) -> StoredRun:
-        return StoredRun(self.folder, self.strict, self.notices)
+        return StoredRun(self.folder, self.strict, self.notices, known_records=self.known_records)
 
     @lazy_property
     def environment(self) -> Record:

@@ -6,7 +6,7 @@ Needs neither torch nor Ray.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -68,12 +68,13 @@ class StoredRun:
     """A finished, running or killed run. Each file is read once, on first use, and only resolved.toml is required.
 
     With `strict`, any damaged file raises SettingError; otherwise `notices` list what is left out. A damaged required
-    file or log line always raises it.
+    file or log line always raises it. `known_records` are the first ones, if the caller has read them already.
     """
 
     folder: Path
     strict: bool = False
     notices: list[str] = field(default_factory=list)
+    known_records: Sequence[RoundRecord] = field(default=(), kw_only=True, repr=False, compare=False)
 
     @lazy_property
     def config_text(self) -> str:
@@ -100,7 +101,7 @@ class StoredRun:
     def records(self) -> tuple[RoundRecord, ...]:
         """The rounds in order, each from its last line. Raises SettingError for a folder of a later version."""
         old_formats.check_format(self.environment.get("format"), self.folder)
-        rounds = {record.round: record for record in read_rounds(self.folder, self.notices)}
+        rounds = {record.round: record for record in read_rounds(self.folder, self.notices, self.known_records)}
         return tuple(rounds[number] for number in sorted(rounds))
 
     @lazy_property

@@ -290,12 +290,12 @@ def how_to_resume(folder: Path, state: State, reason: str) -> str:
     return f"{reason}; {command} once this is fixed{own_code}"
 
 
-def try_report(folder: Path, observers: Observers) -> Path | None:
+def try_report(folder: Path, records: Sequence[RoundRecord], observers: Observers) -> Path | None:
     """Write the report and return its path. A drawing error becomes a note, as it must not fail the run."""
     from fedgen.server.report.page import write_report
 
     try:
-        return write_report(folder)
+        return write_report(folder, known_records=records)
     except (Unwritable, Unavailable, TakenOver):
         raise
     except Exception as error:

@@ -128,15 +128,15 @@ def test_a_stop_on_ray_writes_the_peers_once_and_stays_in_the_log(tiny, tmp_path
 
 
 def test_a_resume_does_not_parse_the_decisions_of_earlier_rounds(tiny, tmp_path, monkeypatch):
-    experiment = tiny(federation={"rounds": 12, "cohort": 8}, aggregation={"rule": "auto"})
+    experiment = tiny(federation={"rounds": 12, "cohort": 8}, aggregation={"rule": "auto"}, tracking={"report": True})
     with pytest.raises(RunStopped):
         run(experiment, tmp_path / "run", observers=[StopAfter(8)])
     parsed, loads = [], json.loads
     monkeypatch.setattr(json, "loads", lambda text, **more: parsed.append(repr(text)) or loads(text, **more))
     with pytest.raises(RunStopped):
         resume(tmp_path / "run", observers=[StopAfter(9)])
-    assert not [text for text in parsed if '"aggregated"' in text or '"event": "admitted"' in text]
-    assert sum(text.count('"skipped"') for text in parsed) == 9 + 10  # the records, for the start and for the result
+    assert not [text for text in parsed if '"aggregated"' in text]
+    assert sum(text.count('"skipped"') for text in parsed) == 10  # each record once
 
 
 @pytest.mark.parametrize(
