@@ -206,10 +206,16 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
     """Run the clients' side of an exchange: they train, attackers change their updates, and all encode them."""
     broadcast = inputs.broadcast
     layout = broadcast.reply_layout
+
+    # 1. The clients train. Those that fail are dropped from the block.
     start = broadcast.start if block_clients.state is None else block_clients.state["model"]
     block = build_block(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
+
+    # 2. An attack that needs only the attacker's own update changes it.
     rows, weights = attack_block_rows(federation, broadcast.phase, layout, block, update, broadcast.reference)
+
+    # 3. The messages are encoded and decoded. Without compression, only forged ones need that.
     client_state = update.client_state
     message_sizes = {}
     compression_channel = federation.channel(layout, broadcast.local, broadcast.phase)
@@ -222,6 +228,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
         message_sizes = uploaded.sizes
     else:
         rows, weights, malformed = apply_byte_forgery(federation, layout, inputs.round, block.clients, rows, weights)
+
     return SentUpdates(
         clients=block.clients,
         rows=rows,

@@ -83,12 +83,15 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
     is_byzantine = components.byzantine_among(torch.from_numpy(messages.senders.copy()), inputs.round).numpy()
     _, total_weights = normalise_rows(mail.received)
     shares = compute_shares(components, inputs, total_weights)
+
     attack_contexts = {}
     for index, receiver in enumerate(peers.clients.tolist()):
         edges = mail.inbox(index)
         message_indices = mail.received.indices[edges]
         if not is_byzantine[message_indices].any():
             continue
+
+        # The attackers know the context in which the receiver's rule will run, including the rule's memory.
         batched_memory = {name: value[index] for name, value in peers.batched_memory.items()}
         context = components.context(
             reference=peers.base_models[index],
@@ -98,7 +101,10 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
             memory=batched_memory or peers.memories.rule.get(receiver, {}),
             share=float(shares[index]),
         )
+
+        # The weight of a message is its mixing weight times the weight that its sender reports.
         weights = torch.from_numpy(mail.received.data[edges] * messages.weights[message_indices])
+        # The stored copies of public models belong to the compression, so the attack does not see them.
         stored = peers.memories.attack.get(receiver, {})
         memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC_COPY)}
         attack_contexts[index] = build_attack_context(

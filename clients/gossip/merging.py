@@ -194,6 +194,7 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
     diagnostics = [Diagnostics() for _ in range(len(models))]
     scores: list[dict[str, float]] = [{} for _ in range(len(models))]
     has_attackers = bool(components.experiment.byzantine.clients)
+
     for index, decision in enumerate(_prepare_aggregations(components, inputs, peers, admitted)):
         receiver = int(peers.clients[index])
         if not decision.quorum.met:
@@ -201,15 +202,19 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
             continue
         if decision.quorum.lowered:
             lowered[receiver] = decision.quorum.f
+
         result = decision.aggregation  # runs the rule
         models[index].add_(result.aggregate, alpha=decision.context.share)
         if result.memory:
             memories[receiver] = result.memory
+
+        # The simulation knows who attacks, so it can score the rule's decision for the log.
         is_byzantine = components.byzantine_among(decision.context.clients, inputs.round)
         scores[index] = measure_trust(is_byzantine, result.trust)
         if has_attackers or not components.rule.linear:
             scores[index] |= exclusion_scores(result, is_byzantine, has_attackers)
         diagnostics[index] = result.diagnostics
+
     stacked = stack_diagnostics(diagnostics) | stack_scores(scores)
     return MergedModels(models, stacked, rule_memories=memories, alone=alone, lowered=lowered)
 

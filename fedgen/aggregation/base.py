@@ -68,6 +68,8 @@ class BaseRule(Rule):
         the rows are finite floats and at least `minimum(f)`.
         """
         name = type(self).__name__
+
+        # The rows become one matrix.
         if isinstance(rows, list | tuple) and rows and all(isinstance(row, Tensor) for row in rows):
             if len({row.shape for row in rows}) > 1:
                 raise ValueError(f"{name}: rows must have the same length, got {[tuple(row.shape) for row in rows]}")
@@ -76,16 +78,21 @@ class BaseRule(Rule):
         if data.dim() != 2 or not data.dtype.is_floating_point or 0 in data.shape:
             got = f"{tuple(data.shape)} of {data.dtype}"
             raise ValueError(f"{name}: rows must be [n, d] floating-point numbers, got {got}")
+
+        # The rule must be able to tolerate f among these rows.
         if f % 1 or f < 0:
             raise ValueError(f"{name}: f = {f} is not a number of Byzantine updates; expected a non-negative integer")
         n = len(data)
         if n < self.minimum(f):
             raise ValueError(f"{name}: {n} rows cannot withstand f = {f}; it takes at least {self.minimum(f)}")
+
         shares = torch.ones(n, dtype=torch.float64)
         if weights is not None:
             shares = torch.as_tensor(weights).double().cpu()
             if shares.shape != (n,) or not (shares >= 0).all() or not 0 < float(shares.sum()) < float("inf"):
                 raise ValueError(f"weights must be {n} numbers from 0 on, one a row and not all 0; got {weights}")
+
+        # Outside a run, the arguments are all that the rule's context can hold.
         trusted = None if root is None else _as_row(root, data, f"{name}: root")
         context = Context.of_rows(data, f, layout, memory=memory or {}, root=trusted)
         if model is not None:
@@ -94,8 +101,10 @@ class BaseRule(Rule):
                 raise ValueError(f"{name}: model must be finite")
         elif self.uses_model:
             warnings.warn("the rule needs the global model, and is wrong without it; pass it as model", stacklevel=2)
+
         result = apply_rule(self, LocalRows(data), shares, context)
-        # The sum shows sooner that all numbers are finite, unless it is too large for float64.
+        # The rows are searched for NaN and infinity only if the aggregate has any. Its sum shows sooner that all
+        # numbers are finite, unless it is too large for float64.
         if not bool(result.aggregate.sum(dtype=torch.float64).isfinite() or result.aggregate.isfinite().all()):
             check_finite(data.isfinite().all(1).numpy(force=True))
         return result

@@ -101,12 +101,16 @@ def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor, ignores
     """Describe why the targets are invalid for their kind, or return "". With `ignores`, classes may be IGNORED."""
     if kind == "custom":
         return ""
+
+    # Every kind has its dtype and shape, and all but numbers need names.
     dtype, dimensions, words = _FORMS[kind]
     has_too_many = y.dim() > dimensions and kind not in ("numbers", "masks")
     if y.dtype != dtype or y.dim() < dimensions or has_too_many or 0 in y.shape:
         return f"targets of kind {kind!r} are {words}; got {str(y.dtype).removeprefix('torch.')}{list(y.shape)}"
     if not names and kind != "numbers":
         return f"targets of kind {kind!r} need names, classes = (...), one for each number"
+
+    # The values of numbers, masks and labels are not limited to indices into the names.
     if kind == "numbers":
         broken = (~torch.isfinite(y.reshape(len(y), -1)).all(1)).nonzero().flatten()
         return f"targets are NaN or infinite in {len(broken)} samples, first in {broken[0]}" if len(broken) else ""
@@ -116,6 +120,8 @@ def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor, ignores
         if y.shape[1] != len(names):
             return f"targets have {y.shape[1]} labels a sample, and {len(names)} are named"
         return "" if bool(((y == 0) | (y == 1)).all()) else "targets of kind 'labels' are 0 or 1 each"
+
+    # Classes and tokens are such indices, unless they are ignored. Some must remain to be scored.
     counted = y if kind == "classes" and not ignores else y[y != IGNORED]
     if kind == "classes" and not len(counted):
         return "samples all have the label that the loss ignores"
@@ -126,6 +132,7 @@ def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor, ignores
                 f"targets are all {IGNORED} in {len(silent)} samples, first in {silent[0]}: every sample needs a token "
                 "that counts"
             )
+
     low = int(counted.min())
     high = int(counted.max())
     what = "labels" if kind == "classes" else "tokens"

@@ -56,6 +56,8 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
     if isinstance(value, os.PathLike):
         return _path_text(key, value)
     value = expand_short_form(key, value)
+
+    # Data, graphs and index lists may be dictionaries or lists themselves, so they are recognised first.
     if key in DATA_KEYS and is_data_object(value):
         return _hold(_copy_containers(value), held, is_data=True)
     if TEXT_KEYS.fullmatch(key) and is_hugging_face_dataset(value):
@@ -64,6 +66,8 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
         return _hold(deepcopy(value), held)
     if key == "data.partition" and are_index_lists(value):
         return {"name": "indices", "lists": _hold(plain_index_lists(value), held, is_data=True)}
+
+    # Any other container is part of the settings. The items of a list share its key.
     if isinstance(value, Mapping):
         return {
             name: replace_objects_by_names(item, held, f"{key}.{name}" if key else name) for name, item in value.items()
@@ -71,6 +75,8 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
     if isinstance(value, list | tuple):
         items = [replace_objects_by_names(item, held, key) for item in value]
         return items if isinstance(value, list) else tuple(items)
+
+    # Code is named by its import path if it has one, and is held otherwise.
     if (isinstance(value, type) or is_function(value)) and is_importable(value):
         return f"{stable_path(value.__module__)}:{value.__qualname__}"
     if is_module(value):

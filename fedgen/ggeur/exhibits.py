@@ -97,6 +97,8 @@ def _plot_shapes(changes: AugmentationEffects, context: ReportContext) -> list[R
     """Plot the similarity of the covariances, if two clients or domains have enough samples of one class."""
     if not isfinite(changes.same):
         return []
+
+    # The matrix compares domains if the data set has any, and otherwise clients.
     domain_names = context.dataset.domains[: len(changes.similarity)]
     if domain_names:
         title = "Similarity of the class covariances in two domains"
@@ -106,11 +108,13 @@ def _plot_shapes(changes: AugmentationEffects, context: ReportContext) -> list[R
         title = "Similarity of the class covariances at two clients"
         sentence = "Shapes of one class at different clients"
         axis_label = "client"
+
     sentence += f" agree by {changes.same:.2f} on average"
     if changes.counts.shape[2] > COMPARED_CLASSES:
         title += ", for evenly spaced classes"
     if isfinite(changes.different):
         sentence += f", those of different classes by {changes.different:.2f}"
+
     heatmap = Heatmap(
         "augmentation-shapes",
         title,

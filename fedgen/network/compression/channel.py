@@ -96,16 +96,19 @@ class Channel:
         tampers: Mapping[int, Tamper] | None = None,
     ) -> DecodedRows:
         """Encode and decode rows[n, d], with `tampers` on the bytes by position. A non-finite row arrives as NaN."""
-        received = rows.to(torch.float32, copy=True)
+        received = rows.to(torch.float32, copy=True)  # each row is overwritten with its decoded form
         own = {name: value for name, value in (state or {}).items() if name.startswith(PREFIX)}
         devices = [segment.device_for(rows) for segment in self._segments]
         sizes, malformed, kept = {}, {}, []
+
         for position, (row, client) in enumerate(zip(received, clients.tolist(), strict=True)):
             finite = bool(np.isfinite(row.numpy()).all() if row.device == HOST else row.isfinite().all())
             codings = [
                 Coding(each.layout, round, client, self._streams, self.feedback, {}, PREFIX + each.name, device)
                 for each, device in zip(self._segments, devices, strict=True)
             ]
+
+            # A row that is not finite is encoded as zeros, so that the compressor's memory stays finite.
             tamper = None
             try:
                 with gpu_errors(), np.errstate(all="ignore"):  # admission rejects what has overflowed
@@ -116,13 +119,16 @@ class Channel:
                     tamper = (tampers or {}).get(position)
                     self._decode(message if tamper is None else tamper(message), codings, row)
             except Exception as error:
+                # Only a message that was tampered with counts against its sender. Other errors are the run's.
                 if rows.device != HOST and isinstance(error, OutOfMemory | GpuLost | Nondeterministic):
                     raise
                 if tamper is None:
                     raise FedgenError(f"training.compression failed: {format_exception(error)}") from error
                 malformed[position] = str(error) if isinstance(error, Malformed) else format_exception(error)
+            # Admission must still reject the row.
             if not finite:
                 row.fill_(torch.nan)
+
         memories = {name: torch.stack([memory[name] for memory in kept]) for name in (kept[0] if kept else ())}
         return DecodedRows(received.to(rows), sizes, malformed, memories)
 
