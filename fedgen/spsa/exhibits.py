@@ -40,10 +40,13 @@ def tabulate_traffic(
 
     With shared directions, it gets only the aggregate. It sends and receives `setup_bytes` before the first step.
     """
+    # The payloads of a step. Only some steps come with a hash, so the hashes are counted apart.
     sent_bytes = log_format.count_payload_bytes(1)
     received_bytes = len(last_record) - len(log_format.decode(last_record).digest)
     hash_bytes = HASH_BYTES * (steps // log_format.hash_every) if log_format.hash_every else 0
     step_bytes = count_network_bytes(sent_bytes) + count_network_bytes(received_bytes)
+
+    # Other methods send and receive the same payload, with 4 bytes per float32 value.
     model_bytes = 4 * layout.size
     adapter_bytes = sum(4 * _count_adapter_values(*layout.shapes[name]) for name in layout.weights)
     payloads_of_other_methods = {
@@ -53,6 +56,8 @@ def tabulate_traffic(
         "federated averaging, one round": model_bytes,
         "DiLoCo, one exchange every 500 local steps": model_bytes,
     }
+
+    # Each row has a name, the payloads sent and received, and the network bytes of both directions.
     exchanges = [
         ("this run, one step", sent_bytes, received_bytes, step_bytes),
         (
@@ -66,6 +71,7 @@ def tabulate_traffic(
             for name, payload in payloads_of_other_methods.items()
         ),
     ]
+
     if shared_directions:
         applied_numbers = "their aggregate"
         client = "a client"
@@ -109,6 +115,9 @@ def tabulate_last_step(log_format: LogFormat, last_record: bytes, shared_directi
     """Explain directions and directional derivatives with the numbers of the last step."""
     received = log_format.decode(last_record).received
     words_by_sign = {1: ("rises", "against it"), -1: ("falls", "along it"), 0: ("stays", "none")}
+
+    # With shared directions the record has one aggregate per direction. Otherwise it has each client's numbers, of
+    # which the table shows the first.
     if shared_directions:
         row_kind = "direction"
         heads = ("direction", "aggregate sent", "loss along the direction", "step of all clients")
@@ -119,6 +128,7 @@ def tabulate_last_step(log_format: LogFormat, last_record: bytes, shared_directi
         heads = ("client", "number sent", "its loss along the direction", "step of all clients")
         names = received.clients
         numbers = received.numbers[:, 0]
+
     return Table(
         "step",
         "Directional derivatives of the last step",

@@ -170,24 +170,31 @@ class Replica:
         if recipe.commutative:
             self._apply_commutatively(step, received)
             return
+
+        # 1. Combine the clients' derivatives into one for each direction. An audit of this step already counts.
         derivatives = recipe.code.decode(received.numbers, self.level)
         directions = recipe.choose_directions(step, received.clients)
         if recipe.is_audited(step):
             self.trust = self.trust.with_audit(received.clients, derivatives)
         client_weights = recipe.counts[received.clients] * self.trust.weigh(received.clients)
         combined = recipe.combine(derivatives, directions, client_weights)
+
+        # 2. Move the weights by whole units of the grid, so that every client arrives at the same bits.
         lr = self._adapt_lr(step, list(combined.values()))
         if recipe.weight_decay:
             self._decay(step, lr * recipe.weight_decay)
         exact_units = {direction: -lr * derivative / self.grid.unit for direction, derivative in combined.items()}
         whole_units = self._round_stochastically(step, exact_units)
         self._add_directions(recipe.find_stream_step(step), whole_units)
+
+        # 3. A pool's sums let a late client catch up. They count grid units, so the grid grows only without a pool.
         if recipe.pool:
             self.sums = self.sums.copy()
             for direction, units in whole_units.items():
                 self.sums[direction] += units
         elif not recipe.bounded and step % GROWTH_INTERVAL == 0:
             self._grow_grid_if_needed()
+
         self.level = recipe.code.choose_next_level(received.numbers, self.level)
 
     def _adapt_lr(self, step: int, derivatives: list[float]) -> float:

@@ -164,6 +164,8 @@ def for_parameters(
 ) -> TorchOptimizer:
     """Fit an optimiser to these shapes, with trial steps if fedgen `takes_steps` with it. Raises SettingError."""
     start = f"training.optimizer {name!r}"
+
+    # `create` may be any function of the user's, so it is tried on dummy parameters of the model's shapes.
     parameters = [nn.Parameter(torch.ones(shape, device=device)) for shape in layout.shapes.values()]
     example = "such as lambda parameters: torch.optim.Adam(parameters, lr=0.001)"
     try:
@@ -174,12 +176,15 @@ def for_parameters(
             f"{start} cannot be created from a list of parameters ({format_exception(error)}); give the arguments of "
             f"its class, or a function {example}"
         ) from error
+
+    # It may leave parameters out, but must not train others. A schedule scales the learning rate of every group.
     groups = trial.param_groups if isinstance(trial, torch.optim.Optimizer) else []
     grouped = {id(each) for group in groups for each in group["params"]}
     if not groups or grouped - {*map(id, parameters)}:
         raise SettingError(f"{start} must return a torch optimiser of the parameters that it is given, {example}")
     if not all(isinstance(group.get("lr"), float | int | Tensor) for group in groups):
         raise SettingError(f"{start} has no learning rate; give it one as lr")
+
     return replace(
         optimizer,
         layout=layout,

@@ -45,6 +45,8 @@ WHO_HAS_A_MODEL = (
 def export_own_model(site: Site, folder: Path) -> Path:
     """Export a site's newest model: the global one that the server has distributed, or its own peer or personal one."""
     check_new_folder(folder)
+
+    # 1. Find the run, and rebuild its components from the offer. That needs none of the site's samples.
     common = site.states.common_model()
     newest = None if common else site.states.newest_run()
     if common is None and newest is None:
@@ -57,9 +59,12 @@ def export_own_model(site: Site, folder: Path) -> Path:
     experiment = parse_offer(manifest.offer, site.file)
     preparation = manifest.offer.reading
     components = Components(experiment, preparation.example_data, torch.tensor(manifest.counts), None)
+
+    # 2. Take the model's weights, with what is known of its training, its metrics and its privacy.
     if common:
         row = common.row
         training = training_of(experiment, common.rounds, state="as distributed by the server")
+        # The prefix "own_" marks what this site has measured, so the server's metrics must not imitate it.
         claimed = (common.facts.get("metrics") or {}).items()
         metrics = {name: value for name, value in claimed if not re.match(r"(?i)[\W_]*own(?![a-z])", name)}
         metrics |= {f"own_{name}": value for name, value in (common.facts.get("here") or {}).items()}
@@ -74,6 +79,8 @@ def export_own_model(site: Site, folder: Path) -> Path:
         metrics = {}
         training = training_of(experiment, round_of(token) + 1, state="as the peer has it")
         privacy = _guarantee(site, components, OWN_MODELS) if own_models_have_noise(components) else {}
+
+    # 3. Convert it to a network that loads without fedgen.
     tensors = components.to_state_dict(row)
     module = module_with(experiment, preparation.example_data, tensors, str(site.file.path))
     preparation = with_settings(preparation, experiment)
@@ -81,6 +88,9 @@ def export_own_model(site: Site, folder: Path) -> Path:
     files, described = standard_network(trained)
     if not described:
         raise SettingError("torch.export cannot trace the model, so that it would not load without fedgen")
+
+    # 4. Describe its origin. The server's claim of privacy stays apart from the site's own guarantee. With a guarantee,
+    # metrics of the site's samples are left out, as the noise does not cover them.
     training["sha256"] = sha256(row.contiguous().numpy().tobytes()).hexdigest()
     origin: dict[str, Json] = {
         "client": None if common else site.file.name,

@@ -158,6 +158,9 @@ class Flooding(Gossip):
             messages=_count_arrivals(before=previous_flood, after=flood),
             members=presence.count_members(counted),
         )
+
+        # 5. The traffic is known only now, as `finish_round` may have delivered the remaining messages. What it has
+        # counted itself, the download of a generator, is kept.
         traffic = _count_traffic(before=previous_flood, after=final_flood)
         record = replace(
             record,

@@ -99,6 +99,9 @@ def perceptron_of(model: Model) -> Perceptron:
     """Translate a model that is not `why_unfit` for the kernel."""
     leaves = leaves_of(model.module)
     linear = [(prefix, leaf) for prefix, leaf in leaves if isinstance(leaf, nn.Linear)]
+
+    # The place of a leaf is the number of linear layers up to it. A ReLU belongs to the layer before it, and a dropout
+    # to the inputs of the next layer or to the outputs.
     places = list(accumulate(isinstance(leaf, nn.Linear) for _, leaf in leaves))
     relus = {place - 1 for place, (_, leaf) in zip(places, leaves, strict=True) if isinstance(leaf, nn.ReLU)}
     dropouts = tuple(
@@ -106,13 +109,18 @@ def perceptron_of(model: Model) -> Perceptron:
         for place, (_, leaf) in zip(places, leaves, strict=True)
         if isinstance(leaf, nn.Dropout) and leaf.p
     )
+
+    # The kernel finds each tensor by its first column in the flat model.
     widths = [linear[0][1].in_features, *(leaf.out_features for _, leaf in linear)]
     columns = {name: part.start for name, (part, _) in model.layout.columns.items()}
     biased = ["bias" in dict(leaf.named_parameters()) for _, leaf in linear]
     biases = [columns[f"{prefix}bias"] if has else -1 for (prefix, _), has in zip(linear, biased, strict=True)]
+
+    # As in torch, dropout divides by the keep probability. If that is 0, the mask alone gives zeros.
     factors = np.ones(len(widths))
     for place, share in dropouts:
         factors[place] /= share or 1
+
     layers = Layers(
         columns=model.layout.size,
         widths=np.array(widths),
@@ -176,12 +184,15 @@ def _run(task: Task, state: Tensors, rows: Array | None = None, total: Total | N
     """Run the kernel, which writes the state and the rows or their total. Return the losses [n, 1]."""
     perceptron = perceptron_of(task.model)
     (optimizer_step,) = task.optimizer_steps
+
+    # The kernel has no optimiser wrappers, and takes frozen columns as a mask.
     optimizer = optimizer_step.optimizer
     free = None
     if isinstance(optimizer, MaskedOptimizer):
         free = np.ones(perceptron.layers.columns, np.float32)
         free[optimizer.columns.numpy()] = 0
         optimizer = optimizer.inner
+
     batches = task.batches
     samples, index = _in_memory(task)
     control = task.adjustment.control
@@ -192,14 +203,19 @@ def _run(task: Task, state: Tensors, rows: Array | None = None, total: Total | N
         index=np.ascontiguousarray(index),
         sizes=np.ascontiguousarray(batches.sizes),
         kept=perceptron.dropout_masks(task),
+        # With a stride of 0, all clients share one model, which is passed once.
         start=(task.start[:1] if task.start.stride(0) == 0 else task.start).contiguous().numpy(),
         control=None if control is None else control.contiguous().numpy(),
         free=free,
     )
+
+    # The arrays share memory with `state`. SGD's momentum takes the place of Adam's first moment.
     moments = {name: value.numpy() for name, value in state.items()}
     losses = np.empty(len(task.start))
     first = moments.get("first", moments.get("momentum"))
     results = Results(losses, rows, total, first, moments.get("second"), moments.get("steps"))
     train(perceptron.layers, descent_of(optimizer, task.adjustment), work, results)
+
+    # The kernel has summed the losses over the samples.
     seen = np.maximum(batches.sizes.sum(1), 1)
     return torch.from_numpy((losses / seen).astype(np.float32))[:, None]

@@ -61,9 +61,12 @@ def _named_tensors(name: str, value: Any, depth: int, seen: set[int]) -> Iterato
     if isinstance(value, Tensor) or not depth or id(value) in seen or isclass(value) or ismodule(value):
         return
     seen.add(id(value))
+
+    # `inner` gets the objects that this one refers to, by name.
     inner: dict[str, Any] = {}
     if isinstance(value, nn.Module):
         yield from value.named_parameters(prefix=name)
+        # Its other attributes, and the variables of its `forward`, may hold tensors that are not registered.
         inner = {
             key: item for part in value.modules() for key, item in vars(part).items() if key not in OF_EVERY_MODULE
         }
@@ -75,9 +78,11 @@ def _named_tensors(name: str, value: Any, depth: int, seen: set[int]) -> Iterato
     elif ismethod(value):
         inner = {name: value.__func__, "self": value.__self__}
     elif isfunction(value):
+        # The globals of fedgen's own functions are not the user's variables, so they are not searched.
         variables = getclosurevars(value)
         inner = {**variables.nonlocals, **({} if value.__module__.startswith("fedgen.") else variables.globals)}
     elif hasattr(value, "__dict__"):
         inner = vars(value)
+
     for key, item in inner.items():
         yield from _named_tensors(key, item, depth - 1, seen)

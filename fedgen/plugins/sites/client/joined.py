@@ -73,10 +73,14 @@ class JoinedRun:
         gate = self.gate
         gate.check_kind(kind)
         round = require_int(head["round"], "round")
+
+        # The final model and the steps of secure aggregation have no privacy cost, and are handled apart.
         if kind == "model":
             return self._store_model(head, tensors, details)
         if kind in SUM_STEPS:
             return self._sums.step(kind, gate.sum_round(head), details)
+
+        # 1. Digest all that determines the answer, so that a repeated request is recognised.
         token = None if details.get("token") is None else require_int(details["token"], "token")
         oldest = min(require_int(details.get("oldest", -SHIFT), "oldest"), round)
         request_fields = {
@@ -97,6 +101,7 @@ class JoinedRun:
             kind, self.manifest.offer.digest, self.manifest.run, digest_of(request_fields) + data_digest, round
         )
 
+        # 2. Only a new request is validated further. Its entry gets the privacy cost of its kind.
         def prepare_entry() -> tuple[SentAnswer, Compute]:
             if kind == "measure":
                 measuring = gate.measuring(head, tensors)
@@ -111,6 +116,8 @@ class JoinedRun:
             compute = partial(self._train_round, entry, request, self._state(token), oldest)
             return replace(entry, spent=gate.spent_on(request)), compute
 
+        # 3. Noisy answers are kept back to the server's oldest checkpoint, as computing one again after a resume would
+        # spend privacy again. An input to secure aggregation leaves the site only with its masks.
         computed = self._release_once(entry, prepare_entry, oldest if gate.noisy else round)
         if NUMBERS in computed.kept:
             return self._sums.mask_input(round, computed.answer, computed.kept[NUMBERS], details)

@@ -177,6 +177,8 @@ class Participant:
         current_input = hashlib.sha256(numbers.contiguous().numpy().data).digest(), request, encrypted_shares
         if self._input not in (None, current_input):  # the same masks would cancel in the difference of both answers
             raise Refused("this site has masked another input for this sum, and does not use its masks twice")
+
+        # U2 consists of this site and the senders of the shares. It must lie within U1, and have t members or more.
         if (
             self.number in encrypted_shares
             or not {*encrypted_shares} <= {*self._keys}
@@ -186,6 +188,8 @@ class Participant:
                 f"{len(encrypted_shares) + 1} participants are too few or unknown; a sum needs "
                 f"{self.parameters.threshold} or more"
             )
+
+        # A forged share is refused before any input leaves. The shares are kept for round 4.
         try:
             shares = {
                 other: self._cipher(other, self.number).decrypt(ZERO_NONCE, encrypted_shares[other], None)
@@ -195,6 +199,8 @@ class Participant:
             raise Refused("authentication failed: a share is not from its sender, or not for this site") from error
         self._input = current_input
         self._received = {**shares, self.number: self._shares[self.number]}
+
+        # The two participants of a pair add the same mask with opposite signs, so that it cancels in the sum.
         masked = add_mask(numbers.clone(), self.seeds.own)
         private = self.seeds.pair_key
         for other in encrypted_shares:

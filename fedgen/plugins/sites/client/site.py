@@ -71,25 +71,31 @@ class Site:
                 raise Refused(other)
             kind, head, tensors = parse_request(common)
             client = require_int(details.get("client"), "client")
+
+            # The offer and the run manifest come before a run.
             if kind in ("offer", MANIFEST):  # the operator may have corrected the site file meanwhile
                 self.file = SiteFile.read(self.file.path)
             if kind == "offer":
                 return self._answer_offer(parse_agreement(head, Offer), client)
             if kind == MANIFEST:
                 return Answer({"joined": self._join(parse_agreement(head, RunManifest), client).digest, **versions()})
+
+            # Any other request belongs to a run. If this site does not know it, the server sends its manifest.
             joined = self._joined_run(str(details[MANIFEST]), client)
             if joined is None:
                 return Answer({"unknown": details[MANIFEST]})
             return joined.answer(kind, head, tensors, {**details, COMMON: hashlib.sha256(common).hexdigest()})
         except LogBehind as behind:
+            # The server repeats the request with the part of the update log that the site lacks.
             return Answer({RECEIVED_LOG_BYTES: behind.received})
         except Waiting as waiting:
+            # The server asks again and again while it waits, so the reason is logged only when it changes.
             if str(waiting) != self._last_note:
                 self.log.note("waits", str(waiting), experiment=waiting.digest)
             self._last_note = str(waiting)
             return Answer({"waiting": waiting.reply})
         except (Refused, Malformed) as refusal:
-            self._samples = None
+            self._samples = None  # the next request reads the data again
             self.log.note("refused", f"Refused: {refusal}", reason=str(refusal))
             repeated = {"answered_before": True} if isinstance(refusal, AnsweredBefore) else {}
             return Answer({"refused": str(refusal), **repeated})

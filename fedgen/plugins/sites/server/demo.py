@@ -52,9 +52,13 @@ def run_demo(home: Path, patients: Path) -> None:
     if home.exists():
         raise SettingError(f"{home} exists already; name a new folder")
     home.mkdir(parents=True)
+    # Binding to port 0 makes the system choose a free port, which the SuperLink then takes.
     with create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     address = f"127.0.0.1:{port}"
+
+    # 1. Set up the server and the sites: each site gives its public key, and gets the server's CA certificate. The
+    # sites accept any experiment, as the demo has no operator to ask.
     _fedgen(home, "sites", "init", "server")
     for name in NAMES:
         _fedgen(home, "site", "init", f"{name}/{name}.toml")
@@ -64,6 +68,8 @@ def run_demo(home: Path, patients: Path) -> None:
     _set(home / "server/sites.toml", address=address)
     _split_patients(patients, home)
     (home / "experiment.toml").write_text(EXPERIMENT, "utf-8")
+
+    # 2. Run the experiment while the SuperLink and the sites run in the background.
     with ExitStack() as running:
         running.enter_context(
             _run_background(home, "server/superlink.log", _superlink(home / "server/sites.toml", port))
@@ -73,6 +79,8 @@ def run_demo(home: Path, patients: Path) -> None:
             joining = _fedgen_command("site", "join", f"{name}/{name}.toml")
             running.enter_context(_run_background(home, f"{name}/join.log", joining))
         _fedgen(home, "run", "experiment.toml", "--sites", "server/sites.toml", "--out", "run")
+
+    # 3. Each site exports the model that it has received.
     for name in NAMES:
         _fedgen(home, "site", "model", f"{name}/{name}.toml", "--out", f"{name}/model")
     print(f"\nAll files are in {home}, and all processes have ended. {NEXT_STEPS}")

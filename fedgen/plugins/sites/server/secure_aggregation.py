@@ -245,12 +245,14 @@ def _blocks(
     items: Sequence[BlockClients], state: SecureRound, total: Tensor | None, size: int
 ) -> Iterator[TrainedBlock]:
     """Yield one result per site. The total has an update of `size` elements, followed by the metrics."""
+    # The server knows only weighted sums of the metrics, so every site is reported with their means.
     metrics: Tensors = {}
     if total is not None:
         names = state.updates[state.survivors[0]].metrics
         total_weight = sum(update.weight for update in state.updates.values())
         metrics = {name: value[None] / total_weight for name, value in zip(names, off_grid(total[size:]), strict=True)}
         total = total[:size]
+
     for item in items:
         (member,) = item.clients.tolist()
         if member in state.lost:
@@ -259,6 +261,7 @@ def _blocks(
                 BlockReport(clients=nobody, weights=nobody.double(), failed={member: state.lost[member]})
             )
             continue
+
         update = state.updates.get(member, UNASKED)
         weights = torch.tensor([update.weight], dtype=torch.float64)
         details = update.details
@@ -270,4 +273,4 @@ def _blocks(
             noisy_steps=details.noisy_steps,
         )
         yield TrainedBlock(report, total=total)
-        total = None
+        total = None  # the results are added up, so only the first one may carry the total

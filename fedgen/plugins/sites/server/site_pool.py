@@ -176,11 +176,14 @@ class SitePool:
         """Decode an answer into what a simulated client returns. A site that sent nothing counts as failed."""
         reply_layout = inputs.broadcast.reply_layout
         (client,) = item.clients.tolist()
+
         nobody = torch.empty(0, dtype=torch.int64)
         nothing = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype)
         if reason := reason_of(answer):
             return SentUpdates(clients=nobody, rows=nothing, weights=nobody.double(), failed={client: reason})
         assert isinstance(answer, Answer)
+
+        # An answer that cannot be decoded is passed on as a row of zeros, for admission to reject.
         try:
             details = RowDetails.of(answer.reply)
             row, weight = decode(answer.message, reply_layout, inputs.round, client)
@@ -189,7 +192,9 @@ class SitePool:
             return SentUpdates(
                 clients=item.clients, rows=zeros, weights=torch.ones(1, dtype=torch.float64), malformed={0: str(error)}
             )
+
         weights = torch.tensor([weight], dtype=torch.float64)
+        # A site must not supply a metric under a name that the server's evaluation uses.
         metrics = {name: value for name, value in details.metrics.items() if name not in self._server_metrics}
         return SentUpdates(
             clients=item.clients,

@@ -287,10 +287,14 @@ class SuperLinkTransport:
         slow: Collection[str] = (),
     ) -> Iterator[tuple[str, Answer | str]]:
         link = self._link
+
+        # 1. Send the requests. `pending` maps the id of each unanswered message to its site.
         connected = [name for name in requests if name in self._nodes]
         yield from ((name, "it is not connected") for name in requests if name not in self._nodes)
         by_node = {self._nodes[name]: requests[name] for name in connected}
         pending = dict(zip(self._call_link(partial(link.push, by_node, timeout_s)), connected, strict=True))
+
+        # 2. Poll, less often while nothing arrives. Slow sites are waited for only if no others were asked.
         started = time.monotonic()
         awaited = {*pending.values()} - {*slow} or {*pending.values()}
         pause, checked = POLL_S, started
@@ -301,6 +305,8 @@ class SuperLinkTransport:
                 if message_id in pending:
                     yield pending.pop(message_id), answer
                     pause = POLL_S
+
+            # A site whose time of connection has changed since the first check will never answer.
             if pending and time.monotonic() > checked + RESTART_CHECK_S:
                 checked, latest = time.monotonic(), self._call_link(link.activations)
                 restarted = {node for node, since in latest.items() if activations.setdefault(node, since) != since}
@@ -308,9 +314,11 @@ class SuperLinkTransport:
                     message_id for message_id, name in pending.items() if self._nodes[name] in restarted
                 ]:
                     yield pending.pop(message_id), "it has restarted, and lost the request"
+
             if pending:
                 time.sleep(pause)
                 pause = min(1.2 * pause, MAX_POLL_S)
+
         for name in pending.values():
             yield name, f"no answer within {time.monotonic() - started:.1f} s"
 

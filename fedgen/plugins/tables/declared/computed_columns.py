@@ -134,10 +134,14 @@ def check_formulas(table: CellTable, schema: Schema, x: Array, path: Path) -> No
                 f"{path}, column {column.name!r}: a formula may not refer to the label {label!r}, as rows are drawn "
                 "for each label; leave it out"
             )
+
     values = formula_features(schema, x)
     for column in schema.columns:
         if column.formula is None or column.name not in table.columns:
             continue
+
+        # A cell may be off by one step of its last digit, and by the rounding of float32. An empty one is NaN, which
+        # never counts as a mismatch.
         cells = table.columns[column.name]
         numbers = np.array([float(cell) if number(cell) else np.nan for cell in cells])
         step = kind_of(column.kind, column.name).step(column) or 0.0
@@ -145,6 +149,7 @@ def check_formulas(table: CellTable, schema: Schema, x: Array, path: Path) -> No
         mismatched = error > 1.01 * step
         if mismatched.any():
             row = int(mismatched.argmax())
+            # Errors within half of the last written digit mean that the file has fewer decimals than the schema.
             digits = max(map(decimals, filter(number, {*cells})))
             rounded = column.kind == "number" and not (error > 0.51 * 10.0**-digits).any()
             remedy = f"as its cells are rounded, add decimals = {digits} there" if rounded else "correct one of them"

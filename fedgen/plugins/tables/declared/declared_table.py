@@ -116,6 +116,8 @@ def _parse_temporal(
     cells = {cell for cell in {*table.columns[name]} if cell.lower() not in hints.empty}
     numbers = numbers_of(table, declaration.path, column, cells, hints)
     kind = kind_of(column.kind, name)
+
+    # Without a declared range, nothing else would catch a missing-value code that parses, such as 9999-12-31.
     if hints.reader.extra_checks and column.low is None and isinstance(kind, NotationKind):
         outliers = kind.no_answers(cells, numbers, column.unit)
         if outliers:
@@ -125,6 +127,8 @@ def _parse_temporal(
                 f'{declaration.path}, set same = {{ {toml_key(mark)} = "" }} if it is a missing-value code, else a '
                 "range"
             )
+
+    # Every cell that is not empty must have been parsed.
     wrong = cells - numbers.keys()
     if wrong:
         row = next(row for row, cell in enumerate(table.columns[name]) if cell in wrong)
@@ -132,6 +136,8 @@ def _parse_temporal(
             f"{table.place(row)}: column {name!r} has {table.columns[name][row]!r}, and {declaration.path} declares "
             f"{kind.plural}{f' as {column.format}' if column.format else ''}; correct it"
         )
+
+    # The numbers replace the cells, so the notation is recorded beside them.
     written = {cell: repr(value) for cell, value in numbers.items()}
     format = column.format or ""
     if not format and isinstance(kind, NotationKind):

@@ -252,19 +252,25 @@ def _matching_pursuit(
     Candidates are columns and, up to `factors` columns, products with a chosen term, or all pairs if columns are few.
     Source: Y. Pati et al., Orthogonal matching pursuit, Asilomar 1993.
     """
+    # `known` has the values of each candidate term, and `directions` the same as centred unit vectors. Dates are never
+    # multiplied.
     plain = [other for other in others if not other.is_date]
     known = _terms(others, products=False) | _terms(plain, products=factors > 1 and len(plain) <= MAX_PRODUCT_COLUMNS)
     directions: dict[Powers, Numbers] = {((other.column, 1),): other.direction for other in others}
     directions |= {powers: direction_of(values) for powers, values in known.items() if powers not in directions}
+
     chosen: list[Powers] = []
     residual = column.values
     for _ in range(MAX_TERMS):
+        # 1. Choose the term that correlates most with the residual.
         candidates = [powers for powers in known if powers not in chosen]
         if not candidates:
             return
         correlations = np.abs(np.stack([directions[powers] for powers in candidates]) @ np.nan_to_num(residual))
         newest = candidates[int(correlations.argmax())]
         chosen = [*chosen, newest]
+
+        # 2. Fit all chosen terms again, on the rows in which nothing is missing.
         table = np.stack([column.values, *(known[powers] for powers in chosen)], 1)
         rows = np.flatnonzero(~np.isnan(table).any(1))
         if len(rows) < MIN_ROWS:
@@ -272,6 +278,8 @@ def _matching_pursuit(
         fitted = _fit(table[rows])
         yield chosen, fitted
         residual = column.values - table[:, 1:] @ fitted[:-1] - fitted[-1]
+
+        # 3. The products of the new term with each column become candidates too.
         degree = sum(power for _, power in newest)
         has_no_dates = {name for name, _ in newest} <= {other.column for other in plain}
         if degree < factors and has_no_dates:

@@ -208,20 +208,33 @@ class Counting:
     def after(self, sketch: ColumnSketch, counts: Array, left: int) -> ColumnSketch:
         """Update the sketch with an exchange's counts. `left` is the number of remaining exchanges."""
         noise = self.sketch_noise
+
+        # Only the first exchange, before which the total is unknown, also counts the decimal places.
         digits = sketch.digits
         if isnan(sketch.total):
             digits = estimate_digits(self.undeclared, counts[sketch.size :], noise)
         total, of_columns = sketch.subdivide(counts[: sketch.size])
+
+        # The noise limits the resolution: `parts` is the number of a column's first intervals, and `least` the number
+        # of rows in a part of an interval that is split.
         parts = int(np.clip(sqrt(2) * total / max(OVER_NOISE * noise, 1e-9), 8, PARTS))
         least = max(PART * total, 3 * noise)
+
         columns = []
         for grid, intervals, new_counts in zip(self.grids, sketch.columns, of_columns, strict=True):
+            # A column that has waited for the total gets its first intervals, to be counted next.
             if not len(new_counts) and np.isnan(intervals.rows).all():
                 columns.append(Intervals.begin(grid.begin(parts)))
                 continue
+
+            # Where the rows may fill only a part of the grid, empty ends are cut off: those of an unknown range at
+            # once, and those of a declared one after the last exchange, but not if sparse counts may have omitted their
+            # rows.
             within = grid.within and (grid.open or not (left or self.sparse))
             has_missing = grid.column.gaps and not grid.named
             counted = intervals.counted(new_counts, noise, within, apart=grid.open, has_missing=has_missing)
+
+            # Split the full intervals for the next exchange, or after the last one reduce the effects of the noise.
             if left:
                 counted = counted.refine(least, again=noise > 0)
             elif within and noise and total > 0 and not grid.open:  # the tail of an unknown range might end anywhere

@@ -68,6 +68,9 @@ class Intervals:
         wanted = self.wanted
         if not wanted.any():
             return self
+
+        # 1. A first count is taken as it is. Later, the k parts of an interval and their parent count the same rows,
+        # with equal noise. Least squares then adds 1 / (k + 1) of their difference to each part.
         rows = self.rows.copy()
         deviation = np.full(len(rows), noise)
         if np.isnan(rows[wanted]).all():
@@ -80,6 +83,8 @@ class Intervals:
             rows[wanted] = counts + ((before - np.bincount(group, counts)) / (parts + 1))[group]
             deviation[wanted] *= np.sqrt(parts / (parts + 1))[group]
             apart = False
+
+        # 2. Cut off the intervals before the first and after the last one that stands out from the noise.
         if within and noise:
             end = len(rows) - has_missing
             known = np.flatnonzero(rows[:end] > -inf)
