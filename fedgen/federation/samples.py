@@ -150,5 +150,6 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         settings["target_types"] = str(target_types_of_measures(experiment))  # they decide on ambiguous targets
     key = json.dumps(settings)
     key_without_module = key if input_trial is None else key + input_trial.cache_key
-    key_with_module = key_without_module + json.dumps([experiment.model.name, experiment.model.params])
+    model = experiment.model
+    key_with_module = key_without_module + json.dumps([model.name, model.params, model.weights])
     return key_without_module, key_with_module

@@ -1,7 +1,8 @@
 """Matches the classes of a `ClassLabel` with the outputs that a model brings.
 
-A reader numbers the classes that have samples. That suits a model which fedgen builds for the data. A pretrained head
-or the user's module has its outputs already, so the data set takes over their names, or else keeps its own numbers.
+A reader numbers the classes that have samples. That suits a model which fedgen builds for the data. A pretrained head,
+`model.weights` or the user's module has its outputs already, so the data set takes over their names, or else keeps its
+own numbers.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_custom_forward
-from fedgen.data.hub_models import HubSnapshot
+from fedgen.data.adapter_files import read_adapter
+from fedgen.data.archive import weights_file
+from fedgen.data.hub_models import HubSnapshot, settings_in
 from fedgen.federation.defaults.model_objects import load_custom_module
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_module
 from fedgen.models.hub.pretrained import from_folder, have_names
@@ -28,11 +31,15 @@ def match_classes_to_model(experiment: Experiment, dataset: Dataset, input_trial
     has_own_values = dataset.given_labels is not None and dataset.given_labels.values
     if not dataset.label_names or dataset.kind != "classes" or has_own_values:
         return dataset
-    declared, head = dataset.label_names, _names_of_outputs(experiment)
+    declared, of_weights = dataset.label_names, _classes_of_weights(experiment.model.weights)
+    head = of_weights or _names_of_outputs(experiment)
     numbers = torch.cat([dataset.y, dataset.test_y]).unique().tolist()
     present = [dataset.classes[number] for number in numbers if number >= 0]
-    if by_name := _match_by_name(present, declared, head):
-        return _with_classes(dataset, by_name)
+    if by_name := _match_by_name(present, head):
+        # The wrapper of a pretrained model puts its outputs into the data's order, but loads weights as they are.
+        orders = () if of_weights else (tuple(present), declared)
+        in_order_of_data = (names for names in orders if _casefolded(names) == _casefolded(head))
+        return _with_classes(dataset, next(in_order_of_data, by_name))
     if dataset.classes == declared:
         return dataset
 
@@ -42,6 +49,16 @@ def match_classes_to_model(experiment: Experiment, dataset: Dataset, input_trial
     else:  # a pretrained head of another size is replaced, and a built-in model has none
         by_number = declared if len(head) == len(declared) else ()
     return _with_classes(dataset, by_number) if {*present} <= {*by_number} else dataset
+
+
+def _classes_of_weights(weights: str | None) -> Sequence[str]:
+    """Return the classes that a run or an export has recorded beside `model.weights`; none for other weights."""
+    if weights is None:
+        return ()
+    if adapter := read_adapter(weights):
+        return adapter.classes
+    targets = settings_in(str(weights_file(weights).parent), "preparation.json").get("targets", {})
+    return tuple(targets["names"]) if targets.get("kind") == "classes" else ()
 
 
 def _names_of_outputs(experiment: Experiment) -> list[str]:
@@ -60,21 +77,22 @@ def _names_of_outputs(experiment: Experiment) -> list[str]:
     return [name for _, name in sorted(config.id2label.items())]
 
 
-def _match_by_name(present: Sequence[str], declared: Sequence[str], head: Sequence[str]) -> tuple[str, ...]:
-    """Return the classes if the head has the names of all that are `present`, and otherwise none.
+def _match_by_name(present: Sequence[str], head: Sequence[str]) -> tuple[str, ...]:
+    """Return the classes in the order of the head if it has the names of all that are `present`, and otherwise none.
 
-    >>> _match_by_name(["good", "bad"], ["good", "bad"], ["BAD", "FAIR", "GOOD"])
+    >>> _match_by_name(["good", "bad"], ["BAD", "FAIR", "GOOD"])
     ('bad', 'FAIR', 'good')
     """
-    of_head = {name.casefold() for name in head}
+    of_head = _casefolded(head)
     spellings = {name.casefold(): name for name in present}
     are_distinct = len(of_head) == len(head) and len(spellings) == len(present)
     if not (have_names(head) and are_distinct and spellings.keys() <= of_head):
         return ()
-    for names in (present, declared):
-        if {name.casefold() for name in names} == of_head:  # the model's wrapper puts its outputs into this order
-            return tuple(names)
     return tuple(spellings.get(name.casefold(), name) for name in head)
+
+
+def _casefolded(names: Sequence[str]) -> set[str]:
+    return {name.casefold() for name in names}
 
 
 def _with_classes(dataset: Dataset, classes: tuple[str, ...]) -> Dataset:

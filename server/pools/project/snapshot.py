@@ -38,7 +38,7 @@ from fedgen.server.pools.project.sources import source_of, user_module_files
 from fedgen.server.pools.project.usage import custom_names, imported_with, named_module_files, reach_of, tables_of
 from fedgen.server.pools.project.variables import record_variables, without_credentials
 from fedgen.server.store import own_sources
-from fedgen.server.store.file_names import CARD
+from fedgen.server.store.file_names import CARD, PREPARATION
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.settings.experiment import Experiment
 
@@ -216,7 +216,8 @@ def _input_files(experiments: Sequence[Experiment]) -> dict[tuple[str, str], lis
         with suppress(SettingError):  # the run reports a missing file
             for key, path in own_sources.input_files(experiment):
                 if key != own_sources.GENERATOR:  # workers get its samples
-                    beside = [ADAPTER_CONFIG, CARD] if path.name == ADAPTER_WEIGHTS else []
+                    beside = [PREPARATION] if key == own_sources.WEIGHTS else []  # it names the weights' classes
+                    beside += [ADAPTER_CONFIG, CARD] if path.name == ADAPTER_WEIGHTS else []
                     paths = filter(Path.is_file, [path.absolute(), *map(path.absolute().with_name, beside)])
                     inputs[key, settings[key]] = [InputFile(each, hash_file(each)) for each in paths]
         topology = experiment.gossip.topology

@@ -78,3 +78,17 @@ def test_clients_with_unrelated_classes_get_a_warning():
     data = fedgen.load_data(build({"north": rows([0, 1] * 5, "ab"), "south": rows([0, 1] * 5, "cd")}))
     assert data.classes == tuple("abcd")
     assert "'a', 'b', and another 'c', 'd'" in " ".join(data.remarks)
+
+
+@pytest.mark.parametrize(
+    ("labels", "names", "numbers"),
+    [([0, 2], "abc", [0, 2]), ([0, 1, 2], "cab", [2, 0, 1]), ([0, 2], "xyz", [0, 2])],
+    ids=["a class lacks samples", "another order", "other names"],
+)
+def test_the_weights_of_an_earlier_run_bring_their_outputs(tmp_path, labels, names, numbers):
+    earlier = rows([0, 1, 2] * 4)
+    short = {"federation": {"rounds": 1}, "tracking": {"report": False}}
+    fedgen.run(build(earlier, earlier, **short), tmp_path, progress=False)
+    later = build(rows(labels * 4, names), rows(labels, names))
+    federation = Federation(later.replace(model={"weights": str(tmp_path)}))
+    assert (len(federation.dataset.classes), federation.dataset.test_y.tolist()) == (3, numbers)

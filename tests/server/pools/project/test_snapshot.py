@@ -303,6 +303,13 @@ def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
     assert transfer.install(expression, {"runs/a/model.safetensors": "old"}, before) == [["new", "[]"], []]
 
 
+def test_the_classes_of_start_weights_reach_the_node(transfer):
+    files = {"runs/a/resolved.toml": "", "runs/a/model.safetensors": "", "runs/a/preparation.json": "classes"}
+    transfer.take({"mine.py": "def fit(*_): pass", **files}, "tables = {'model': {'weights': 'runs/a'}}")
+    expression = "weights_file('runs/a').with_name('preparation.json').read_text()"
+    assert transfer.install(expression, {}, "from fedgen.data.archive import weights_file") == ["classes", []]
+
+
 def test_the_graph_file_reaches_the_ranks_of_the_collective_transport(transfer):
     tables = {
         "data": {"clients": 3},
