@@ -9,6 +9,7 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation.defaults.model_objects import load_custom_module, pretrained_models_in
+from fedgen.files.keys import get
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.study.planning.plan import PlannedRun
@@ -85,7 +86,9 @@ def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
     """Return {dotted key: value} of the earlier defaults that `StoredRuns.match` has given a run."""
     if matched.id == planned.id:
         return {}
-    kept = changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+    changed = changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+    as_planned = planned.experiment.model_dump()  # an "auto" in both differs only by what follows from other settings
+    kept = {key: value for key, value in changed.items() if not value == get(as_planned, key) == "auto"}
     partition = matched.experiment.data.partition.name
     if partition == planned.experiment.data.partition.name:
         return kept
