@@ -11,9 +11,9 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack
 from fedgen.attacks.flipped_pairs import Relabel, ReverseLabels
-from fedgen.basics.amounts import quote_names
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Block, RunInfo
+from fedgen.contracts.attack import find_class
 from fedgen.contracts.samples import MARK_POISONED, Change
 from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.errors import SettingError
@@ -133,16 +133,10 @@ class LabelFlip(BaseAttack):
 
 def resolve_class_names(attack: BaseAttack, label: str, keys: Sequence[str], targets: Targets) -> None:
     """Replace each name among these parameters of a new attack by its class's position. `label` names the attack."""
+    names = () if targets.kind == "custom" else targets.names  # those of custom samples serve only the partition
     for key in keys:
-        name = getattr(attack, key)
-        if not isinstance(name, str):
-            continue
-        where = f"byzantine.attack {label!r}: {key} = {name!r}"
-        if targets.kind == "custom" or not targets.names:
-            raise SettingError(f"{where}, but these samples have no named classes; give the label's number")
-        if name not in targets.names:
-            raise SettingError(f"{where} is no class of the data; choose from {quote_names(targets.names, 100)}")
-        object.__setattr__(attack, key, targets.names.index(name))
+        if isinstance(name := getattr(attack, key), str):
+            object.__setattr__(attack, key, find_class(label, key, name, names))
 
 
 def check_class(attack: str, name: str, number: int | None, classes: int) -> None:

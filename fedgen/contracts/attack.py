@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor, nn
 
+from fedgen.basics.amounts import quote_names
 from fedgen.contracts.exchange import Block, ReportContext
 from fedgen.contracts.rule import Context, Rows, Rule
 from fedgen.contracts.targets import ORDINARY, TargetKind
+from fedgen.errors import SettingError
 from fedgen.exhibits import ReportItem
 from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import Tensors
@@ -234,3 +236,13 @@ class Attack:
 
 if not TYPE_CHECKING:  # a type checker would accept every name
     __getattr__ = old_functions(__name__)
+
+
+def find_class(attack: str, key: str, name: str, names: Sequence[str]) -> int:
+    """Return the position of the class that an attack's parameter `key` names. Raises SettingError if there is none."""
+    where = f"byzantine.attack {attack!r}: {key} = {name!r}"
+    if not names:
+        raise SettingError(f"{where}, but these samples have no named classes; give the label's number")
+    if name not in names:
+        raise SettingError(f"{where} is no class of the data; choose from {quote_names(names, 100)}")
+    return names.index(name)

@@ -156,7 +156,8 @@ class Dataset:
         embedding_origin: What the samples were computed from, if they are embeddings. `sha256` does not cover it.
         orders_columns_naturally: Whether the clients that one of `columns` names have 2 before 10.
         test_origin: Where the test samples come from, such as a file's name, unless they were held out at random.
-        label_names: The classes that a `ClassLabel` declares, in its order, also those without samples.
+        label_names: The classes that a `ClassLabel` declares, in its order, also those without samples. For
+            custom samples, the classes that their data sets declare in any way.
     """
 
     name: str

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -109,7 +109,7 @@ class FileSplit:
                 return cls(paths, (DataFile(home, str(home)),))
         files = [DataFile(path, str(path), client) for client, path in _locate_clients(folder, listed, key).items()]
         if inner := next((Path(file.source) for file in files if is_folder(file.source)), None):
-            raise SettingError(f"{key}: {inner} is a folder, not a file; {_advise_pattern(inner.parent)}")
+            raise SettingError(f"{key}: {inner} is a folder, not a file{_advise_pattern([inner], suffixes)}")
         is_literal, is_list = isinstance(paths, Mapping), isinstance(paths, list)
         return cls(common_name(paths), tuple(files), remarks, is_literal, is_list, is_pattern=bool(matches))
 
@@ -122,11 +122,12 @@ class FileSplit:
     def paths(self) -> list[Path]:
         return [file.source for file in self.files if isinstance(file.source, Path)]
 
-    @property
-    def origin(self) -> str:
-        """The names of the files, for the summary of a run; "" if there are none."""
+    def describe_beside(self, train: FileSplit) -> str:
+        """Name the test files for the summary of a run, with their folders if training files have the same names."""
         files = [Path(file.name) for file in self.files]
-        return quote_files(files) if files else ""
+        names = {file.name for file in files}
+        namesakes = [path for path in train.paths if path.name in names]
+        return quote_files(files, namesakes) if files else ""
 
     def with_clients(self, paths: Sequence[Path], clients: Mapping[Path, str]) -> FileSplit:
         """Return a split of these files, each with its client."""
@@ -137,8 +138,14 @@ class FileSplit:
         return replace(self, files=tuple(replace(file, client=names.get(file.client, "")) for file in self.files))
 
 
-def _advise_pattern(home: Path) -> str:
-    return f"for a folder per client, give a pattern such as {(home / '*' / '*.csv').as_posix()!r}"
+def _advise_pattern(folders: Iterable[Path], suffixes: tuple[str, ...]) -> str:
+    """Return the end of a message, with a pattern for the files in these folders; "" if none can be read."""
+    file = next((entry for home in folders for entry in visible(home) if _is_readable(entry, suffixes)), None)
+    if file is None:
+        return ""
+    suffix = "".join(file.suffixes[-2:]) if file.suffix == ".gz" else file.suffix
+    pattern = file.parent.parent / "*" / f"*{suffix}"
+    return f"; for a folder per client, give a pattern such as {pattern.as_posix()!r}"
 
 
 def _is_readable(path: Path, suffixes: tuple[str, ...]) -> bool:
@@ -152,7 +159,7 @@ def _list_folder(
     entries = [entry for entry in visible(home) if not is_excluded(entry)]
     files = [entry for entry in entries if _is_readable(entry, suffixes)]
     if not files:
-        advice = f"; {_advise_pattern(home)}" if any(is_folder(entry) for entry in entries) else ""
+        advice = _advise_pattern(filter(is_folder, entries), suffixes)
         raise SettingError(
             f"{home} is a folder without tables or records; expected a file per client ({', '.join(suffixes)}){advice}"
         )

@@ -36,7 +36,7 @@ from fedgen.custom.origin import has_custom_hook
 from fedgen.custom.seeding import install_seeded_hooks, seeded
 from fedgen.data.hub_models import is_planning
 from fedgen.evaluation.measure import BLOCK
-from fedgen.federation.attacker_names import with_attacker_numbers
+from fedgen.federation.attacker_names import with_attacker_numbers, with_label_numbers
 from fedgen.federation.client_sampling import Participants
 from fedgen.federation.custom_components import custom_parts
 from fedgen.federation.defaults.byzantine_bound import with_byzantine_bound
@@ -121,7 +121,7 @@ class Components:
     ) -> None:
         if is_pretrained(unresolved.model) and not is_planning():
             check_combinations(unresolved)  # refuses conflicting settings before the weights are downloaded
-        unresolved = with_attacker_numbers(unresolved, self.owners)
+        unresolved = with_label_numbers(with_attacker_numbers(unresolved, self.owners), example_data)
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
         self.custom_components = custom_parts(unresolved)

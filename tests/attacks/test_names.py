@@ -1,10 +1,14 @@
 """Attackers and the classes of targeted attacks may be given by their names."""
 
 import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.data_summary import summarise_data
 
 
 @pytest.fixture
@@ -60,3 +64,43 @@ def test_names_and_positions_may_be_mixed(attacked):
 def test_an_unknown_name_is_refused_with_the_known_ones(attacked, clients, keys, message):
     with pytest.raises(SettingError, match=message):
         Federation(attacked(clients, **keys))
+
+
+def compute_loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
+def with_own_loss(source, target, **attributes):
+    samples = TensorDataset(torch.arange(60.0).view(30, 2) / 60, torch.arange(30) % 3)
+    vars(samples).update({"classes": ["emu", "cat", "dog"], **attributes})
+    torch.manual_seed(0)
+    return Experiment(
+        data={"dataset": samples, "clients": 2, "partition": "iid"},
+        model={"name": nn.Linear(2, 3)},
+        training={"compute_loss": compute_loss},
+        byzantine={"clients": [0], "attack": {"name": "label_flip", "source": source, "target": target}},
+        federation={"rounds": 2},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+
+
+def test_under_a_custom_loss_names_are_those_that_the_data_set_declares(tmp_path):
+    named = with_own_loss("dog", "emu")
+    assert summarise_data(Federation(named))[2:] == (
+        "3 classes for training.compute_loss, in the order of their labels: emu, cat, dog",
+        "1 attacker: client 0; label_flip with source dog and target emu",
+    )
+    fedgen.run(named.replace(federation={"rounds": 1}), tmp_path / "names")
+    resumed = fedgen.run(named, tmp_path / "names", resume=True)
+    assert resumed.sha256 == fedgen.run(with_own_loss(2, 0), tmp_path / "positions").sha256
+    assert resumed.model() is not None
+
+
+@pytest.mark.parametrize(
+    ("attributes", "message"),
+    [({}, "'fox'.*'emu', 'cat', 'dog'"), ({"classes": None}, "no named"), ({"target_transform": abs}, "no named")],
+)
+def test_under_a_custom_loss_other_names_are_refused(attributes, message):
+    with pytest.raises(SettingError, match=message):
+        Federation(with_own_loss("fox", "emu", **attributes))

@@ -217,8 +217,14 @@ def test_a_pattern_needs_no_permission_to_list_the_clients_folders(experiment, w
     assert fedgen.load_data(experiment("data/*/train.csv")).clients == ("north", "south")
 
 
-def test_a_folder_per_client_is_read_by_the_pattern_that_its_refusal_gives(experiment, write):
+@pytest.mark.parametrize(("suffix", "separator"), [(".csv", ","), (".tsv", "\t")])
+def test_a_folder_per_client_is_read_by_the_pattern_that_its_refusal_gives(
+    experiment, write, tmp_path, suffix, separator
+):
     write(["north/train", "south/train"])
+    for file in [*tmp_path.glob("data/*/*.csv")]:
+        file.write_text(file.read_text().replace(",", separator))
+        file.rename(file.with_suffix(suffix))
     for files in ("data", ["data/north", "data/south"]):
         with pytest.raises(SettingError, match=r"pattern such as '(.*)'") as refusal:
             fedgen.load_data(experiment(files))
@@ -493,6 +499,7 @@ def test_a_run_and_a_study_of_the_last_reading_keep_their_clients_and_metrics(ex
         as_stored.data,
         as_stored.model.metrics,
     )
+    assert "federation.cohort" not in " ".join(plan.setting_warnings)  # it is "auto" in both
     resumed = fedgen.run(script.replace(federation={"rounds": 2}), stored, resume=True)
     assert resumed.metrics == fedgen.run(as_stored.replace(federation={"rounds": 2}), tmp_path / "whole").metrics
     assert "are no predictions" in " ".join(resumed.warnings)

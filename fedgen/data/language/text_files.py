@@ -120,7 +120,7 @@ class TextFiles:
             places=None if self.share is None else Places(np.flatnonzero(~facts.is_test), len(facts.is_test)),
             is_per_client=bool(self.train.clients),
             remarks=tuple(remarks),
-            test_origin=self.test.origin,
+            test_origin=self.test.describe_beside(self.train),
         )
 
     def index_owners(self, owners: Array, reading: int) -> tuple[tuple[str, ...], torch.Tensor]:

@@ -47,7 +47,7 @@ from fedgen.data.torch_sets.splits import (
     with_clients_of_lists,
     with_indexed_sets,
 )
-from fedgen.data.torch_sets.target_transforms import follow_target_transforms
+from fedgen.data.torch_sets.target_transforms import follow_target_transforms, has_target_transform
 from fedgen.data.torch_sets.tensor_sets import copy_tensors
 from fedgen.data.torch_sets.unlabelled import with_one_class
 from fedgen.data.vision.image_decoding import as_displayed, pixels_of, stored_images, unify_images
@@ -155,10 +155,12 @@ def source_of(maker: Any) -> Any:
                 data = call.result()
                 if isinstance(data, Dataset):
                     return data
+                lists = ClassLists.of(maker.__name__, data)
                 if call.joins_by_name:
-                    ClassLists.of(maker.__name__, data).check_agree("training.compute_loss gets the labels unchanged")
-                indexed = with_indexed_sets(maker.__name__, data)
-                return _with_origin(custom_dataset(maker.__name__, indexed, call.indexed, label), data)
+                    lists.check_agree("training.compute_loss gets the labels unchanged")
+                label_names = lists.longest if lists.agree and not has_target_transform(data) else ()
+                dataset = custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
+                return _with_origin(replace(dataset, label_names=label_names), data)
 
     plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
     plain += [

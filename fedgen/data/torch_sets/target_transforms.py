@@ -30,12 +30,10 @@ def follow_target_transforms(splits: Splits, declared: Sequence[str], labels: Se
         None if no transform changes a label. If some label stands for several classes, or for none that is known, the
         labels keep their numbers, with a remark.
     """
-    given_sets = (*splits.train.sets, *splits.validation.sets, *splits.test.sets)
-    sources = {id(source): source for data in given_sets for source in _find_sources(data)}.values()
-    if all(getattr(source, "target_transform", None) is None for source in sources):
+    if not has_target_transform(splits):
         return None
     names_by_label: dict[str, set[str]] = {label: set() for label in labels}
-    for source in sources:
+    for source in _distinct_sources(splits):
         for label, name in _name_labels(source, declared):
             names_by_label.get(str(label), set()).add(name)
     if any(len(names) != 1 for names in names_by_label.values()):
@@ -43,6 +41,15 @@ def follow_target_transforms(splits: Splits, declared: Sequence[str], labels: Se
         return TransformedNames(tuple(labels), (remark,))
     names = tuple(names_by_label[label].pop() for label in labels)
     return None if names == tuple(declared[int(label)] for label in labels) else TransformedNames(names)
+
+
+def has_target_transform(splits: Splits) -> bool:
+    return any(getattr(source, "target_transform", None) is not None for source in _distinct_sources(splits))
+
+
+def _distinct_sources(splits: Splits) -> list[Any]:
+    given_sets = (*splits.train.sets, *splits.validation.sets, *splits.test.sets)
+    return [*{id(source): source for data in given_sets for source in _find_sources(data)}.values()]
 
 
 def _find_sources(data: Any) -> Iterator[Any]:

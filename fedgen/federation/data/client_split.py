@@ -43,6 +43,7 @@ class ClientSplit:
         owners: The names of the clients, if the data has them.
         is_site: Whether this process is a site, which lacks the server's samples.
         given_tests: Whether `client_tests` index the data set's test set, rather than its training set.
+        has_exact_counts: False if `counts` has estimates for sites that have not joined yet.
     """
 
     shards: list[Tensor]
@@ -54,6 +55,7 @@ class ClientSplit:
     owners: tuple[str, ...] = ()
     is_site: bool = False
     given_tests: bool = False
+    has_exact_counts: bool = True
 
     @property
     def held_out_locally(self) -> list[Tensor]:
@@ -76,6 +78,7 @@ class ClientSplit:
         test_counts: Tensor,
         class_counts: Tensor | None,
         owners: tuple[str, ...] = (),
+        has_exact_counts: bool = True,
     ) -> ClientSplit:
         """Build the split of a cross-silo server. `test_counts` int64[N] are the sizes of the sites' test sets."""
         no_samples = held_out[:0]
@@ -88,6 +91,7 @@ class ClientSplit:
             counts=counts,
             class_counts=class_counts,
             owners=owners,
+            has_exact_counts=has_exact_counts,
         )
 
     @classmethod

@@ -25,8 +25,9 @@ def summarise_data(federation: Federation) -> tuple[str, ...]:
     is_shown = experiment.cross_silo or reads_own_data(federation) or bool(dataset.overview)
     if not is_shown or federation.method_traits.own_data:
         return ()
+    title = "" if "*" in dataset.name else f"{dataset.name}: "  # the end of a pattern says nothing
     lines = (
-        f"{dataset.name}: {_describe_clients(federation)}",
+        title + _describe_clients(federation),
         _describe_held_out(federation),
         _describe_targets(dataset),
         _describe_attack(federation),
@@ -35,14 +36,16 @@ def summarise_data(federation: Federation) -> tuple[str, ...]:
 
 
 def _describe_clients(federation: Federation) -> str:
-    if federation.experiment.cross_silo:  # their numbers of samples are for the sites to show
-        return f"{format_count(len(federation.owners), 'site')}: {_join(federation.owners)}"
-    sizes = federation.client_split.counts.tolist()
-    total = f"{format_count(len(sizes), 'client')} with {format_count(sum(sizes), 'training sample')}"
-    if not federation.owners:
-        return f"{total}: {abridge([f'{size:,}' for size in sizes])}"
-    clients = [f"{_clip(name)} ({size:,})" for name, size in zip(federation.owners, sizes, strict=True)]
-    return f"{total}: {abridge(clients)}"
+    split = federation.client_split
+    sizes = split.counts.tolist()
+    clients = format_count(len(sizes), "site" if federation.experiment.cross_silo else "client")
+    if not split.has_exact_counts:
+        return f"{clients}: {_join(federation.owners)}"
+    if federation.owners:
+        items = [f"{_clip(name)} ({size:,})" for name, size in zip(federation.owners, sizes, strict=True)]
+    else:
+        items = [f"{size:,}" for size in sizes]
+    return f"{clients} with {format_count(sum(sizes), 'training sample')}: {abridge(items)}"
 
 
 def _describe_held_out(federation: Federation) -> str:
@@ -62,6 +65,9 @@ def _describe_held_out(federation: Federation) -> str:
 
 
 def _describe_targets(dataset: Dataset) -> str:
+    if dataset.kind == "custom" and (names := dataset.label_names):
+        count = format_count(len(names), "class", "classes")
+        return f"{count} for training.compute_loss, in the order of their labels: {_join(names)}"
     if dataset.kind in UNNAMED_TARGETS:
         return UNNAMED_TARGETS[dataset.kind]
     nouns = ("label", "labels") if dataset.kind == "labels" else ("class", "classes")
@@ -69,15 +75,15 @@ def _describe_targets(dataset: Dataset) -> str:
 
 
 def _describe_attack(federation: Federation) -> str:
-    section, classes = federation.experiment.byzantine, federation.dataset.classes
+    section, dataset = federation.experiment.byzantine, federation.dataset
     attackers = federation.byzantine.nonzero().flatten().tolist()
     if not attackers:
         return ""
     names = [federation.owners[client] if federation.owners else f"client {client}" for client in attackers]
     who = "drawn anew in every round" if section.redraw else _join(names)
-    has_names = federation.dataset.kind != "custom"  # the attack then works on the labels of the user's samples
+    classes = dataset.label_names if dataset.kind == "custom" else dataset.classes
     named_classes = [
-        f"{key} {_clip(classes[number]) if has_names else number}"
+        f"{key} {_clip(classes[number]) if number < len(classes) else number}"
         for key, number in federation.attack.named_classes.items()
     ]
     attack = f"; {section.attack.name} with {' and '.join(named_classes)}" if named_classes else ""

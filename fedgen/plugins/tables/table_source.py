@@ -213,7 +213,8 @@ class OwnTable(Source):
                 dataset = source._load_undeclared(folder, column, train, test)
         if self.rules.orders_table_clients:
             dataset = with_ordered_clients(dataset, () if isinstance(self.path, str) else train.clients)
-        return replace(dataset, is_per_client=bool(train.clients), test_origin=dataset.test_origin or test.origin)
+        test_origin = dataset.test_origin or test.describe_beside(train)
+        return replace(dataset, is_per_client=bool(train.clients), test_origin=test_origin)
 
     def _load_undeclared(self, folder: Path, column: str, train: FileSplit, test: FileSplit) -> Dataset:
         """Load a table without a schema file, inferring its columns from the cells."""

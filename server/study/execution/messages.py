@@ -70,7 +70,7 @@ class RunWarning:
 
 @dataclass(frozen=True)
 class DataSummary(TerminalMessage):
-    """How a run has read the user's data. A study shows only that of its first run."""
+    """How a run has read the user's data. A study shows each of its lines for one run only."""
 
 
 RunMessage = Progress | RunEvent | RunWarning | TerminalMessage | Ended

@@ -46,7 +46,7 @@ class RunPool:
         self.at_once = min(at_once, len(jobs))
         self.listener = listener
         self._shown_notes: set[str] = set()
-        self._has_shown_data = False
+        self._shown_summary_lines = 0
         self._cluster: ClusterWatch | None = None
 
         # Stops and failures.
@@ -123,13 +123,17 @@ class RunPool:
         elif isinstance(message, Ended):
             self._on_run_ended(member, message)
         elif isinstance(message, DataSummary):
-            if not self._has_shown_data:
-                self.listener(message)
-            self._has_shown_data = True
+            self._summarise_once(message)
         elif isinstance(message, TerminalMessage) and topic_of(message.text) in TOPICS_OF_ALL_RUNS:
             self._note_once(job, message.text)
         else:
             self.listener(message)
+
+    def _summarise_once(self, summary: DataSummary) -> None:
+        """Show the first run's summary, and the last line of the first run that has attackers."""
+        if further_lines := summary.text.splitlines()[self._shown_summary_lines :]:
+            self._shown_summary_lines += len(further_lines)
+            self.listener(DataSummary(summary.name, "\n".join(further_lines)))
 
     def _note_once(self, job: RunJob, note: str) -> None:
         if note and note not in self._shown_notes:

@@ -61,6 +61,15 @@ def test_a_table_with_an_attack(table):
     )
 
 
+def test_test_files_that_are_named_like_training_files_are_shown_with_their_folder(tmp_path):
+    for name in ("train/east", "train/west", "test/east", "test/west"):
+        write_table(tmp_path / f"{name}.csv")
+    assert summary_of({"name": "table", "path": str(tmp_path / "*/*.csv")})[:2] == (
+        "2 clients with 40 training samples: east (20), west (20)",
+        "40 test samples from 'test/east.csv', 'test/west.csv'",
+    )
+
+
 def test_python_data_with_many_clients_and_numbers():
     samples = TensorDataset(torch.rand(5, 2), torch.rand(5))
     clients = {f"ward\x1b{number}": samples for number in range(30)}
@@ -119,3 +128,12 @@ def test_a_study_shows_it_once_with_its_progress(table, tmp_path, capsys, progre
     fedgen.sweep(experiment, out=tmp_path / "study", seeds=2, runs_at_once=1, progress=progress)
     shown = capsys.readouterr().err
     assert (shown.count("3 clients with 40 training samples"), shown.count(CLASSES)) == (progress, progress)
+
+
+@pytest.mark.extra
+def test_a_study_names_its_attackers_although_its_first_run_has_none(table, tmp_path, capsys):
+    experiment = build(table, byzantine={"attack": "sign_flip"}, tracking={"report": False})
+    cases = [{"byzantine.clients": 0}, {"byzantine.clients": ["quarry"]}]
+    fedgen.sweep(experiment, out=tmp_path / "study", list=cases, seeds=2, runs_at_once=1, progress=True)
+    shown = capsys.readouterr().err
+    assert (shown.count(CLASSES), shown.count("1 attacker: quarry")) == (1, 1)

@@ -292,5 +292,6 @@ def build_server_federation(
         test_counts=torch.tensor(manifest.tested),
         class_counts=None if manifest.held is None else torch.tensor(manifest.held),
         owners=manifest.offer.names,
+        has_exact_counts=not manifest.later,
     )
     return ServerFederation(experiment, Loaded.of(dataset), client_split)

@@ -119,7 +119,7 @@ class Proposal:
     def federation(self, experiment: Experiment) -> Federation:
         """Build a provisional federation with placeholder sample counts."""
         counts = (experiment.training.batch_size,) * len(self.offer.names)  # enough samples for any model
-        roster = Roster(RunManifest(self.offer, "", counts, counts), {})
+        roster = Roster(RunManifest(self.offer, "", counts, counts, later=tuple(range(len(counts)))), {})
         return Participation(self.file, self.dataset, roster).federation(experiment)
 
     def joined(self) -> Participation:

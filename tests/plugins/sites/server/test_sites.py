@@ -30,6 +30,7 @@ from fedgen import Experiment, Observer, Result, audit, export, replay, resume, 
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
+from fedgen.federation.notes.data_summary import summarise_data
 from fedgen.parameters import Layout
 from fedgen.plugins.sites.client.request import Answer, Request
 from fedgen.plugins.sites.export import export_own_model
@@ -578,7 +579,13 @@ def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_pa
     watching = Observer()
     watching.start = lambda plan: titles.extend(plan.data[:2])
     run(experiment(federation={"rounds": 1}, runtime={"sites": str(file)}), tmp_path / "sites", observers=[watching])
-    assert titles == [f"test: {len(sites.NAMES)} sites: {', '.join(sites.NAMES)}", "60 test samples at the server"]
+    sizes = ", ".join(f"{name} (60)" for name in sites.NAMES)
+    assert titles == [f"test: 3 sites with 180 training samples: {sizes}", "60 test samples at the server"]
+
+
+def test_a_check_shows_no_sizes_for_the_sites_that_it_has_not_asked(tmp_path: Path) -> None:
+    asked, build = plan(experiment(runtime={"sites": str(wards(tmp_path))}))
+    assert summarise_data(build(asked))[0] == f"test: 3 sites: {', '.join(sites.NAMES)}"
 
 
 def test_a_simulation_on_the_sites_tables_equals_their_run(joined: Joining, tmp_path: Path) -> None:
