@@ -101,37 +101,53 @@ def aggregate(
     >>> aggregate([[5.0, 5.1], [5.0, 5.1], [5.0, 4.0]], "normalised_mean", start=[5.0, 5.0]).aggregate.round(decimals=2)
     tensor([5.0000, 5.0300], dtype=torch.float64)
     """
+    # 1. Build the rule. If it has a parameter `model` or `start` of its own, that argument is meant for it.
     if model is not None and _has_parameter(rule, "model"):
-        parameters, model = {**parameters, "model": model}, None
+        parameters = {**parameters, "model": model}
+        model = None
     has_start = start is not None
     if has_start and _is_own_start(rule, start):
-        parameters, start = {**parameters, "start": start}, None
+        parameters = {**parameters, "start": start}
+        start = None
     part = rule_of(rule, wrappers, parameters)
+
+    # 2. Flatten the updates, and warn of a defence that cannot act on them.
     flat = updates_of(updates)
     if f is None:
         f = 0
         if is_mean_without_f(part):
             warnings.warn("without f, this rule is the plain mean; pass the number of attackers as f", stacklevel=2)
-    if any(_table("wrapper", each)[0] == "rare_inputs" for each in wrappers) and (why := _why_filter_is_idle(flat)):
+    has_rare_inputs = any(_table("wrapper", each)[0] == "rare_inputs" for each in wrappers)
+    if has_rare_inputs and (why := _why_filter_is_idle(flat)):
         warnings.warn(f"rare_inputs {why}", stacklevel=2)
-    rows, root, model = flat.rows, flat.row(root, "root"), flat.row(model, "model")
+
+    # 3. Rules expect differences, so whole models are taken relative to `start`.
+    rows = flat.rows
+    root = flat.row(root, "root")
+    model = flat.row(model, "model")
     origin = _origin_of(flat, start)
     if origin is not None:
         rows = rows - origin
         root = None if root is None else _like_row(root, origin, "root") - origin
         model = origin if model is None else model
+
+    # 4. Apply the rule, without the updates that are huge or not finite.
     rejected = find_invalid(part, rows, flat.layout, f)
     guarded = part
     if rejected and len(rows) >= part.minimum(f):  # otherwise the rule refuses the call under its own name
-        guarded = WithoutRejected(part, rejected, huge_count=int(rows[list(rejected)].isfinite().all(1).sum()))
+        huge_count = int(rows[list(rejected)].isfinite().all(1).sum())
+        guarded = WithoutRejected(part, rejected, huge_count=huge_count)
     result: Aggregation = BaseRule.__call__(
         guarded, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )
+
+    # 5. Warn if the admitted updates look like whole models, although `start` is missing.
     if rejected:
         rows = rows[[position for position in range(len(rows)) if position not in rejected]]
         f -= len(rejected)
     if not has_start and (warning := _warning_about_start(part, rows, f, root, model)):
         warnings.warn(warning, stacklevel=2)
+
     row = result.aggregate if origin is None else result.aggregate + origin
     return Aggregated(**{**vars(result), "aggregate": flat.restored(row), "rejected": rejected})
 

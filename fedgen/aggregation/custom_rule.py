@@ -52,10 +52,14 @@ class FunctionRule(BaseRule):
 
     def _aggregate(self, weights: Tensor, context: Context, collect: Collect) -> Aggregation:
         function = self.function
+
+        # 1. The function gets the columns of the parameters, as gradients if it expects these.
         layout = Layout(context.layout.shapes) if function.setup.legacy else context.layout
         matrix = parameter_columns(collect(), layout)  # a copy, which the function may write to
         if step := function.step_size(context):
-            matrix /= -step
+            matrix /= -step  # an update is -step * gradient
+
+        # 2. It is called with those of these arguments that it takes.
         offered = {
             "f": context.f,
             "round": context.round,
@@ -66,6 +70,8 @@ class FunctionRule(BaseRule):
         }
         seed = context.streams.seed_for("rule.function", 0, context.round)
         result, memory = function(matrix, offered, context.memory, seed)
+
+        # 3. It returns the aggregate, perhaps with the excluded clients. A pair of numbers is an aggregate itself.
         diagnostics = Diagnostics()
         if type(result) is tuple and len(result) == 2 and getattr(result[0], "ndim", 0) > 0:
             result, excluded = result
@@ -76,9 +82,12 @@ class FunctionRule(BaseRule):
                 f"{function.name} must return [{matrix.shape[1]}] numbers for updates "
                 f"{list(matrix.shape)}; it returned {list(aggregate.shape)} of {aggregate.dtype}"
             )
+
+        # 4. The aggregate becomes an update again, with all columns.
         aggregate = aggregate.to(matrix.dtype)
-        aggregate = all_columns((-step * aggregate if step else aggregate)[None], layout)[0]
-        return Aggregation(aggregate, memory=memory, diagnostics=diagnostics)
+        update = -step * aggregate if step else aggregate
+        row = all_columns(update[None], layout)[0]
+        return Aggregation(row, memory=memory, diagnostics=diagnostics)
 
     def _model(self, context: Context) -> object:
         """Return the model that the rows are differences from. If there is none, the parameter keeps its default."""

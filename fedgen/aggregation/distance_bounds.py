@@ -137,35 +137,55 @@ COLUMNS = 32_768
 
 
 def least_of(updates: Rows, bounded: DistanceBounds, near: int, undecided: Array, count: int) -> Array | None:
-    """Return the `count` undecided rows with the least sums of `near` distances, or None if that is uncertain."""
+    """Return the `count` undecided rows with the least sums of `near` distances, or None if that is uncertain.
+
+    Rows are taken relative to the first undecided one, a: y_i = g_i - g_a. The *core* rows are certainly among the
+    nearest of all undecided rows, and t is the sum of their y_j. The squared distances from y_i to them add up to
+
+        core_count |y_i|^2 - 2 <y_i, t> + sum_j |y_j|^2
+
+    The last term is equal for all i and is left out, so t can stand for the whole core.
+    """
+    # 1. Find the core, and the other rows that are needed singly. The undecided ones come first among these.
     surely, possible = _neighbours(bounded, near, undecided)
-    core: Array = np.logical_and.reduce(surely)
-    core[undecided] = False
-    others = np.flatnonzero(possible.any(0) & ~core)
+    is_core: Array = np.logical_and.reduce(surely)
+    is_core[undecided] = False
+    others = np.flatnonzero(possible.any(0) & ~is_core)
     others = np.concatenate([undecided, np.setdiff1d(others, undecided)])
-    if 2 * len(others) > len(core):
+    n = len(is_core)
+    if 2 * len(others) > n:  # too little would be saved
         return None
-    shared = Shared(tuple(np.flatnonzero(core).tolist()), tuple(others.tolist()))
+
+    # 2. Compute the inner products of t, g_a and the other y_i in float64.
+    shared = Shared(tuple(np.flatnonzero(is_core).tolist()), tuple(others.tolist()))
     gram = torch.stack(list(updates.each(shared))).sum(0).numpy()
     if not np.isfinite(gram).all():
         return None
-    compared = np.concatenate([np.flatnonzero(core), others])
+    # By the triangle inequality, no compared row is longer than |g_a| plus its distance from g_a.
+    compared = np.concatenate([np.flatnonzero(is_core), others])
     longest = np.sqrt(gram[1, 1]) + np.sqrt(bounded.high[undecided[0], compared].max())
-    gram[1], gram[:, 1] = 0, 0  # y_a
+    gram[1], gram[:, 1] = 0, 0  # y_a = 0 takes the place of g_a
+
+    # 3. A score covers the core, and as many of the nearest other rows as make `near` in all.
+    k = len(undecided)
+    core_count = len(shared.core)
     squares = gram.diagonal()[1:]
-    apart = np.maximum(squares[: len(undecided), None] + squares - 2 * gram[1 : len(undecided) + 1, 1:], 0)
-    np.fill_diagonal(apart, np.inf)
-    cores = len(shared.core)
-    scores = cores * squares[: len(undecided)] - 2 * gram[0, 1 : len(undecided) + 1]
-    scores += np.sort(apart, axis=1)[:, : near - cores].sum(1)
-    of_sum = cores * (cores * 2.0**-24 * longest + np.sqrt(updates.size) * 2.0**-100)
-    errors = SLACK * (
-        2 * np.sqrt(squares[: len(undecided)]) * of_sum + len(core) * updates.size * 2.0**-48 * longest**2
-    )
+    distances = np.maximum(squares[:k, None] + squares - 2 * gram[1 : k + 1, 1:], 0)
+    np.fill_diagonal(distances, np.inf)
+    scores = core_count * squares[:k] - 2 * gram[0, 1 : k + 1]
+    scores += np.sort(distances, axis=1)[:, : near - core_count].sum(1)
+
+    # 4. Bound the error of each score. The core was summed in float32, which affects 2 <y_i, t>.
+    error_of_t = core_count * (core_count * 2.0**-24 * longest + np.sqrt(updates.size) * 2.0**-100)
+    float32_errors = 2 * np.sqrt(squares[:k]) * error_of_t
+    float64_error = n * updates.size * 2.0**-48 * longest**2
+    errors = SLACK * (float32_errors + float64_error)
+
+    # 5. The choice stands only if no errors within these bounds could change it.
     order = np.argsort(scores)
     chosen, left = order[:count], order[count:]
-    clear = (scores + errors)[chosen].max() < (scores - errors)[left].min()
-    return undecided[chosen] if clear else None
+    is_certain = (scores + errors)[chosen].max() < (scores - errors)[left].min()
+    return undecided[chosen] if is_certain else None
 
 
 def _neighbours(bounded: DistanceBounds, near: int, undecided: Array) -> tuple[Array, Array]:

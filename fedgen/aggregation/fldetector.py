@@ -69,17 +69,23 @@ class FLDetector(BaseRule):
         return len(range(0, size, EveryNth.for_at_most(self.columns, size).stride))
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        # 1. Take the coordinates that are remembered, of the updates and of the model without its statistics.
         stride = EveryNth.for_at_most(self.columns, updates.size).stride
         sampled = updates.map(EveryNth(stride)).collect()
         check_finite(sampled.isfinite().all(1).numpy())
-        model = Blank(context.layout.statistics_slice)(context.reference[None], slice(0, updates.size))[
-            0, ::stride
-        ].clone()
+        blank_statistics = Blank(context.layout.statistics_slice)
+        whole_model = blank_statistics(context.reference[None], slice(0, updates.size))
+        model = whole_model[0, ::stride].clone()
+
+        # 2. From `start` on, score the clients until some are removed, which happens only once in a run.
         memory = context.memory or _first_memory(sampled, self.window)
         if int(memory["calls"]) >= self.start and not len(memory["removed"]):
             memory = self._update_scores(memory, sampled, model, context.clients)
-            if int(memory["calls"]) >= self.start + self.window - 1:
+            is_window_full = int(memory["calls"]) >= self.start + self.window - 1
+            if is_window_full:
                 memory = {**memory, "removed": _suspects(memory, context)}
+
+        # 3. Aggregate the others. If none is left, all coefficients are 0, and so is the aggregate.
         kept = ~torch.isin(context.clients, memory["removed"])
         coefficients = None
         if self.base == "median" and kept.any():
@@ -87,6 +93,8 @@ class FLDetector(BaseRule):
         else:
             coefficients = kept.double() / kept.sum().clamp_min(1)
             aggregate = updates.map(Combine(coefficients[None])).collect()[0]
+
+        # 4. Remember this round. The Hessian needs `window` differences, and so one more model and aggregate.
         remembered = {
             "calls": memory["calls"] + 1,
             "clients": context.clients.clone(),

@@ -142,24 +142,35 @@ class History(ExcludingWrapper):
         return suspects[anomaly[suspects] > self.threshold]
 
     def _remember(self, sketches: Tensor, context: Context) -> Tensors:
-        senders, memory = context.clients, self._own_memory(context)
+        """Return the next memory, in which the senders' sketches[n, WIDTH] have entered their moving averages."""
+        senders = context.clients
+        memory = self._own_memory(context)
+
+        # 1. The tables get a row for every client seen so far. That of a new client starts at zero.
         clients = torch.cat([memory.get(CLIENTS, senders), senders]).unique()
         scores, counts = np.zeros((2, len(clients), len(SCORE_COLUMNS)))
-        profiles, large = np.zeros((len(clients), 2)), np.zeros(len(clients), dtype=bool)
-        previous = np.full(sketches.shape, np.nan)
+        profiles = np.zeros((len(clients), 2))
+        large = np.zeros(len(clients), dtype=bool)
+        previous = np.full(sketches.shape, np.nan)  # stays NaN for a sender that missed the last aggregation
         if CLIENTS in memory:
             places = torch.searchsorted(clients, memory[CLIENTS]).numpy()
             scores[places], counts[places] = memory[SCORES].numpy(), memory[COUNTS].numpy()
             previous = _lookup(memory[SKETCHES].numpy(), memory[SENDERS], senders)
             if LARGE in memory:
                 profiles[places], large[places] = memory[PROFILES].numpy(), memory[LARGE].numpy()
+
+        # 2. Each score is a plain mean for `window` rounds, and then an exponential moving average. A score that is
+        # unknown in this round is NaN, and changes neither its mean nor its count.
         updates = sketches.double().numpy()
         new = scores_of(updates, previous, self.group, self.earlier_form)
         places = torch.searchsorted(clients, senders.contiguous()).numpy()
         counts[places] += np.isfinite(new)
         scores[places] += np.nan_to_num(new - scores[places]) / counts[places].clip(1, self.window)
         tables = {SCORES: torch.from_numpy(scores), COUNTS: torch.from_numpy(counts)}
+
+        # 3. The profiles are averaged in the same way, and decide which clients count as large.
         if not self.earlier_form:
+            # As in `scores_of`, fewer than three updates are not compared.
             if len(updates) >= 3:
                 rounds = counts[places, DEVIATION]
                 change = _profiles(updates, context.f) - profiles[places]
