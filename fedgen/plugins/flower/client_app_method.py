@@ -113,34 +113,39 @@ class FlowerClients(LocalSgd):
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         from fedgen.plugins.flower import messages
 
-        model, app, run_config = self.learner.model, self._load(), flatten_config(self.run_config)
+        model = self.learner.model
+        app = self._load()
+        run_config = flatten_config(self.run_config)
+
+        # The app trains one client at a time, from that client's model and with the state that it has kept.
         rows, replies = [], []
         for row, client in enumerate(block.clients.tolist()):
             module = module_at(model, block.start[row])
-            config = {**flatten_config(self.config), "server-round": block.round + 1}
+            config = {**flatten_config(self.config), "server-round": block.round + 1}  # Flower counts from 1
             state = messages.records_of(read_tree(block.client_state, row))
             context = messages.context_of(client, self.run_info.clients, state, run_config)
             with model.guard_frozen(f"the Flower app {self.app!r}", module):
                 sent = module.state_dict()
                 reply = messages.train(app, sent, config, context, block.streams.seed_for("fit", client, block.round))
                 try:
-                    module.load_state_dict(sent | reply.tensors)
+                    module.load_state_dict(sent | reply.tensors)  # the reply may omit arrays
                 except RuntimeError as error:
                     why = " ".join(str(error).split())
                     raise FedgenError(f"the arrays of {self.app!r} do not fit model.name ({why})") from None
             rows.append(model.row_of(module))
             replies.append(reply)
-        reported = {name: [reply.metrics.get(name) for reply in replies] for name in replies[0].metrics}
-        return Update(
-            torch.stack(rows).sub_(block.start),
-            torch.tensor([reply.examples for reply in replies], dtype=torch.float64),
-            write_trees([reply.state for reply in replies], block.client_state, model.device),
-            {
-                name: torch.tensor(values, dtype=torch.float32, device=model.device)
-                for name, values in reported.items()
-                if all(value is not None and (isfinite(value) or name == "train_loss") for value in values)
-            },
-        )
+
+        updates = torch.stack(rows).sub_(block.start)
+        weights = torch.tensor([reply.examples for reply in replies], dtype=torch.float64)
+        client_state = write_trees([reply.state for reply in replies], block.client_state, model.device)
+
+        # A metric is kept if every client reports a finite value. The loss is kept anyway, as it shows divergence.
+        metrics = {}
+        for name in replies[0].metrics:
+            values = [reply.metrics.get(name) for reply in replies]
+            if all(value is not None and (isfinite(value) or name == "train_loss") for value in values):
+                metrics[name] = torch.tensor(values, dtype=torch.float32, device=model.device)
+        return Update(updates, weights, client_state, metrics)
 
 
 def rounds_key(params: Mapping[str, Any]) -> tuple[str, int] | None:

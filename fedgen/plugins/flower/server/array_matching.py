@@ -161,26 +161,36 @@ class Matcher:
         self._holds_model: dict[tuple[str, Shape], bool] = {}
 
     def match(self, message: Message, reply: Message) -> MatchedReply:
-        sent_parts, parts = parts_of(message.content), parts_of(reply.content)
+        """Find the arrays of a reply that hold the trained model, and those of the message from which they began."""
+        sent_parts = parts_of(message.content)
+        parts = parts_of(reply.content)
         sent = {name: array for part in sent_parts for name, array in part.arrays.items()}
         values = {name: array for part in parts for name, array in part.arrays.items()}
+
+        # A control variate is told from the model by being all zeros when it is first sent.
         for name, array in sent.items():
             if (name, array.shape) not in self._began_as_zeros:
                 self._began_as_zeros[name, array.shape] = not array.any()
+
+        # 1. Pair the arrays. Those that hold the model are covered by the attack and the rule.
         pairs, is_known = self._pair(parts, sent_parts, sent)
         if any((name, values[name].shape) not in self._holds_model for name in pairs):
             self._assign_roles(parts, pairs, sent)
         covered = {name: other for name, other in pairs.items() if self._holds_model[name, values[name].shape]}
         trained = {name: covered[name] for name in _without_idle_copies(parts, covered, sent)}
+
+        # 2. Find what the reply omits of the model, and what it holds besides.
         sources = [part for part in sent_parts if not trained or part.arrays.keys() & trained.values()]
         taken = set(pairs.values())
         arrays, received = arrays_of(reply.content), arrays_of(message.content)
         others = {name: decode_array(array) for name, array in arrays.items() if name not in values and array.data}
         bypassing = [("arrays", name) for name in values if sent and name not in covered]
         bypassing += [("integers or bytes", name) for name, array in others.items() if array.ndim]
+
         return MatchedReply(
             client=message.metadata.dst_node_id - private.FIRST_NODE,
             reply=reply,
+            # If no arrays were sent, all those of the reply count as the model.
             values={name: values[name] for name in sorted(trained if sent else values)},
             counterparts=trained,
             sent=sent,
@@ -200,19 +210,29 @@ class Matcher:
         shapes = {name: array.shape for part in parts for name, array in part.arrays.items()}
         if shapes == {name: array.shape for name, array in sent.items()}:
             return {name: name for name in shapes}, True
+
         pairs: dict[str, str] = {}
-        is_known, records = True, {part.record for part in sent_parts}
-        has_choice = len(sent_parts) > len(parts)
-        for part in sorted(parts, key=lambda part: part.record not in records):
+        is_known = True
+        sent_records = {part.record for part in sent_parts}
+        has_choice = len(sent_parts) > len(parts)  # the client may have picked one of several models
+        # Parts whose record was also sent choose first, so that no other part takes their counterparts.
+        for part in sorted(parts, key=lambda part: part.record not in sent_records):
             namesakes = [each for each in sent_parts if each.record == part.record]
+            candidates = sent_parts if has_choice else namesakes or sent_parts
+
+            # Take the first pairing that covers the most values. Given a choice, avoid what began as zeros.
             used = set(pairs.values())
-            options = [_align(part, each, used) for each in (sent_parts if has_choice else namesakes or sent_parts)]
+            options = [_align(part, each, used) for each in candidates]
             sizes = [sum(sent[name].size for name in option.values()) for option in options]
             options = [option for option, size in zip(options, sizes, strict=True) if size == max(sizes) > 0]
             models = [option for option in options if has_choice and not self._are_zeros(option.values(), sent)]
             chosen = next(iter(models or options), {})
+
+            # Among different models, weights reveal their start by being nearest to it. Changes do not, so then
+            # only the name of the record can tell.
             starts = [{name: sent[other] for name, other in option.items()} for option in models]
-            if any(_distance(start, starts[0]) for start in starts[1:] if start.keys() == starts[0].keys()):
+            models_differ = any(_distance(start, starts[0]) for start in starts[1:] if start.keys() == starts[0].keys())
+            if models_differ:
                 nearest = min(range(len(models)), key=lambda number: _distance(starts[number], part.arrays))
                 if kind_of(projection(part.arrays, starts[nearest])) == "weights":
                     chosen = models[nearest]

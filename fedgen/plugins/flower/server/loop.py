@@ -174,10 +174,15 @@ class RoundRecorder:
             raise self._failure
 
     def _exchange(self, batch: list[Message], deliver: Deliver) -> list[Message]:
-        kind, group = batch[0].metadata.message_type, batch[0].metadata.group_id
+        kind = batch[0].metadata.message_type
+        group = batch[0].metadata.group_id
+        is_training = _is_training(kind)
         clients = [message.metadata.dst_node_id - private.FIRST_NODE for message in batch]
         arrays = arrays_of(batch[0].content)
         self._sent = arrays or self._sent
+
+        # 1. The ServerApp does not announce its rounds, so a batch must show that the last one has ended. Without a
+        # group, asking a client again shows it, and single messages with equal arrays count as one group.
         is_repeat = not group and (kind, clients[0]) in self._round.asked
         if not group and len(batch) == 1 and not self._outputs.has_strategy:  # a loop that sends a round one by one
             group = str(hash(tuple(array.data for array in arrays.values())))
@@ -185,31 +190,41 @@ class RoundRecorder:
             self._screening.see_model(arrays)
             self._commit()
             self._note_coverage(is_final=False)
-        current, began = self._round, perf_counter()
+
+        # 2. The clients answer.
+        current = self._round
+        began = perf_counter()
         one_by_one = len(batch) == 1 and kind in current.groups
         current.groups[kind] = group
         current.asked.update((kind, client) for client in clients)
         replies = dict(zip(clients, deliver(batch), strict=True))
-        current.seconds["train" if _is_training(kind) else "evaluate"] += perf_counter() - began
+        current.seconds["train" if is_training else "evaluate"] += perf_counter() - began
         current.traffic["down"] += sum(map(payload_bytes, batch))
         current.traffic["up"] += sum(map(payload_bytes, replies.values()))
         self._note_failures(replies)
+
+        # 3. The attack, admission and the rule act on training replies, which they rewrite in place.
         screened = Screened()
-        if _is_training(kind):
+        if is_training:
             pairs = zip(batch, replies.values(), strict=True)
-            screened = self._screening.screen([pair for pair in pairs if pair[1].has_content()], one_by_one)
+            answered = [(message, reply) for message, reply in pairs if reply.has_content()]
+            screened = self._screening.screen(answered, one_by_one)
             current.screened.add(screened)
         else:
             self._screening.see_other_replies(kind, replies.values())
+
+        # 4. The ServerApp gets an error for each rejected reply, and for all replies if the aggregation is skipped.
         for message, (client, reply) in zip(batch, replies.items(), strict=True):
             if reply.has_error():
                 continue
             current.answered.add(client)
-            current.trained |= {client} if _is_training(kind) else set()
+            if is_training:
+                current.trained.add(client)
             if reason := screened.rejected.get(client, screened.skipped):
                 replies[client] = error_reply(message, f"fedgen has withheld the reply: {reason}")
             else:
-                self._measure(client, reply.content, "train" if _is_training(kind) else kind.removesuffix(".default"))
+                source = "train" if is_training else kind.removesuffix(".default")
+                self._measure(client, reply.content, source)
         return list(replies.values())
 
     def _note_failures(self, replies: Mapping[int, Message]) -> None:
@@ -258,36 +273,70 @@ class RoundRecorder:
             self._control.note(coverage, about="coverage")
 
     def _commit(self) -> None:
-        session, current, screened = self._session, self._round, self._round.screened
-        round, journal = session.run_state.round, session.journal
+        """Record the current round as any other loop does, and begin the next one."""
+        session = self._session
+        current = self._round
+        screened = current.screened
+
         measured, initial = self._measured()
-        metrics = self._series.name(measured, initial, round)
-        evaluated = any(source != "train" for source, _ in measured)
-        self._has_evaluated |= evaluated
-        senders = current.trained if any(map(_is_training, current.groups)) else current.answered
+        metrics = self._series.name(measured, initial, session.run_state.round)
+        is_evaluated = any(source != "train" for source, _ in measured)
+        self._has_evaluated |= is_evaluated
+
+        admitted = self._log_admission()
+        note_not_finite(session, metrics)
+        state = self._global_state()
+        # All time that was not spent waiting for clients counts as aggregation.
+        current.seconds["aggregate"] = perf_counter() - current.began - sum(current.seconds.values())
+
+        # The app has sent its own messages and keeps its own state, so there is nothing to broadcast or commit.
+        asked = torch.tensor(admitted)
+        result = RoundResult(
+            state=state,
+            broadcast=Broadcast(torch.empty(0), session.federation.method.layout),
+            inbox=build_accounting_inbox(asked),
+            asked=asked,
+            reports=(),
+            counts={"admitted": len(admitted), "rejected": len(screened.rejected), "failed": len(current.failed)},
+            metrics=metrics,
+            commit=lambda _: None,
+        )
+
+        # The app has evaluated already, so measuring adds nothing but marks the round as evaluated. Until the app
+        # first evaluates, every round is marked, as the training metrics may be all that the run gets.
+        no_metrics: tuple[Metrics, Tensors] = {}, {}
+        measure = (lambda _: no_metrics) if is_evaluated or not self._has_evaluated else None
+        details: dict[str, Any] = {"bytes": Traffic(**current.traffic), "aggregation": screened.diagnostics}
+        record = finish_round(session, result, measure, Stopwatch(), skipped=bool(screened.skipped), **details)
+        self._control.commit(replace(record, seconds=dict(current.seconds)))
+        self._round = AppRound()
+
+    def _log_admission(self) -> list[int]:
+        """Log whose replies were rejected and admitted in the current round, and return the admitted clients."""
+        current = self._round
+        screened = current.screened
+        round = self._session.run_state.round
+        journal = self._session.journal
+
+        has_training = any(map(_is_training, current.groups))
+        senders = current.trained if has_training else current.answered
         admitted = sorted(senders - screened.rejected.keys())
-        log_resampled_attackers(session, [torch.tensor(sorted(senders), dtype=torch.int64)])
+
+        log_resampled_attackers(self._session, [torch.tensor(sorted(senders), dtype=torch.int64)])
         for client, reason in screened.rejected.items():
             journal.event("rejected", round, client=client, reason=reason)
         journal.event("admitted", round, clients=admitted, models=[*screened.models], statistics=screened.statistics)
         if screened.skipped:
             journal.event("skipped", round, reason=screened.skipped)
-        note_not_finite(session, metrics)
+        return admitted
+
+    def _global_state(self) -> Tensors:
+        """Return the strategy's arrays, or else those that were sent last."""
         arrays = self._outputs.arrays()
         state = {name: torch.from_numpy(decode_array(array).copy()) for name, array in (arrays or self._sent).items()}
-        digest = {} if arrays else {REPLIES: torch.tensor(list(self._digest.to_bytes(32)), dtype=torch.uint8)}
-        current.seconds["aggregate"] = perf_counter() - current.began - sum(current.seconds.values())
-        counts = {"admitted": len(admitted), "rejected": len(screened.rejected), "failed": len(current.failed)}
-        asked, nothing = torch.tensor(admitted), Broadcast(torch.empty(0), session.federation.method.layout)
-        result = RoundResult(
-            state | digest, nothing, build_accounting_inbox(asked), asked, (), counts, metrics, lambda _: None
-        )
-        no_more: tuple[Metrics, Tensors] = {}, {}  # the app has evaluated already
-        by_app = (lambda _: no_more) if evaluated or not self._has_evaluated else None
-        details: dict[str, Any] = {"bytes": Traffic(**current.traffic), "aggregation": screened.diagnostics}
-        record = finish_round(session, result, by_app, Stopwatch(), skipped=bool(screened.skipped), **details)
-        self._control.commit(replace(record, seconds=dict(current.seconds)))
-        self._round = AppRound()
+        if not arrays:  # the arrays that were sent do not reflect this round's replies, but the run's hash must
+            state[REPLIES] = torch.tensor(list(self._digest.to_bytes(32)), dtype=torch.uint8)
+        return state
 
     def finish(self) -> None:
         """Commit the last round. Raises SettingError if the attack or the rule could not act on the replies."""

@@ -196,10 +196,14 @@ class Screening:
             self._reading.require_setting()
 
     def _screen_groups(self, groups: list[list[MatchedReply]], screened: Screened) -> None:
-        matches, state = [match for group in groups for match in group], self.session.run_state
+        """Screen the replies, which are grouped by the model that their clients trained."""
+        state = self.session.run_state
+        matches = [match for group in groups for match in group]
         self._reading.see_replies(matches, self._outputs.averages_weights)
         if self._has_rule:
             self._check_groups(groups)
+
+        # 1. Choose the updates that are screened together, which are usually those of one model.
         batches = [self._updates(group) for group in groups]
         if not self._has_rule and not self._has_attack:  # admission alone needs only one row in memory
             batches = [[update] for batch in batches for update in batch]
@@ -210,16 +214,21 @@ class Screening:
             batches = list(by_form.values())
         else:
             self._coverage.is_per_model |= len(groups) > 1
+
+        # 2. Clients may move between models. So each client is linked to the memories of attack and rule from its
+        # last batch, and a batch continues with those that most of its clients have. A single batch needs no links.
         earlier = dict(self._memories)
         for updates in batches:
             form = _form_of(updates[0].match)
             keys = [(form, update.match.client if len(batches) > 1 else None) for update in updates]
-            known = {id(earlier[key]): earlier[key] for key in keys if key in earlier}
-            most = Counter(id(earlier[key]) for key in keys if key in earlier).most_common(1)
-            state.attack_memory, state.rule_memory = known[most[0][0]] if most else ({}, {})
+            memories_by_id = {id(earlier[key]): earlier[key] for key in keys if key in earlier}
+            most_common = Counter(id(earlier[key]) for key in keys if key in earlier).most_common(1)
+            state.attack_memory, state.rule_memory = memories_by_id[most_common[0][0]] if most_common else ({}, {})
             if updates[0].model.layout.size:  # else no array that was sent is finite
                 self._decide(updates, screened)
             self._memories |= dict.fromkeys(keys, (state.attack_memory, state.rule_memory))
+
+        # 3. The ServerApp's step from the largest group can confirm whether replies are weights or changes.
         if not screened.skipped:
             self._reading.expect_step([match for match in groups[0] if match.client not in screened.rejected])
 
@@ -252,24 +261,41 @@ class Screening:
         return [ReplyUpdate(match, model, is_delta) for match in group]
 
     def _decide(self, updates: list[ReplyUpdate], screened: Screened) -> None:
-        federation, state, first = self.federation, self.session.run_state, updates[0].model
+        """Apply the attack, admission and the rule to one batch, and add the outcome to `screened`."""
+        federation = self.federation
+        state = self.session.run_state
+        model = updates[0].model
+
+        # 1. The replies become rows and weights. If all report 0 examples, they count equally.
         clients = torch.tensor([update.match.client for update in updates])
         reported = [metrics_of(update.match.reply.content).get(WEIGHTS[0], 1) for update in updates]
-        weighted = federation.experiment.weighs_samples and any(reported)
-        weights = torch.tensor(reported if weighted else [1] * len(updates), dtype=torch.float64)
-        context = federation.context(first.row, first.layout, clients, state.round, memory=state.rule_memory)
-        rows, malformed = torch.stack([update.row for update in updates]).to(first.layout.dtype), dict[int, str]()
-        if attacks := self._has_attack and bool(federation.byzantine_among(clients, state.round).any()):
+        is_weighted = federation.experiment.weighs_samples and any(reported)
+        weights = torch.tensor(reported if is_weighted else [1] * len(updates), dtype=torch.float64)
+        context = federation.context(model.row, model.layout, clients, state.round, memory=state.rule_memory)
+        rows = torch.stack([update.row for update in updates]).to(model.layout.dtype)
+
+        # 2. The attack changes the rows of Byzantine clients.
+        malformed: dict[int, str] = {}
+        is_attacked = self._has_attack and bool(federation.byzantine_among(clients, state.round).any())
+        if is_attacked:
             rows, weights, malformed = self._attack(updates, rows, weights, context)
-        is_at_stake = not self._reading.is_confirmed and bool(first.row.any())
-        self._reading.was_used |= is_at_stake and (attacks or self._has_limit)
+
+        # Whether replies are weights or changes may still be a guess, which matters unless the model is all zeros.
+        # If a result depends on a guess that proves wrong, `ReplyKind` ends the run.
+        guess_matters = not self._reading.is_confirmed and bool(model.row.any())
+        self._reading.was_used |= guess_matters and (is_attacked or self._has_limit)
+
+        # 3. Admission rejects invalid rows. Without a rule, the app's strategy aggregates the others.
         limits = federation.limits(changes=updates[0].is_delta or bool(updates[0].match.counterparts))
         decision = decide(federation.rule, LocalRows(rows, federation.slice_width), weights, context, limits)
         assert decision.admission is not None
         screened.rejected |= decision.admission.also_rejecting(malformed).reasons_by_client(clients)
         if not self._has_rule:
             return
-        quorum, honest = decision.quorum, find_honest_mean(federation, decision)
+
+        # 4. The rule needs a quorum.
+        quorum = decision.quorum
+        honest_mean = find_honest_mean(federation, decision)
         if not quorum.met:
             screened.skipped = (
                 f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} for f = {quorum.f}"
@@ -277,13 +303,17 @@ class Screening:
             return
         if quorum.lowered:
             self.session.journal.event("bound_lowered", state.round, reason=quorum.lowered, f=quorum.f)
-        if is_at_stake and not self._reading.was_used:
-            self._reading.was_used = not _follows_shift(decision, -first.row if updates[0].is_delta else first.row)
+
+        # The opposite guess would shift all rows by the model, which does not affect a rule such as the median.
+        if guess_matters and not self._reading.was_used:
+            shift = -model.row if updates[0].is_delta else model.row
+            self._reading.was_used = not _follows_shift(decision, shift)
+
+        # 5. The decision is logged. Every reply then holds the aggregate, so that any mean of them gives it.
         log_if_cohort_exceeds_f(self.session, [clients])
-        apart = {} if honest is None else honest.deviation(decision.aggregation.aggregate)
-        screened.aggregation.append(
-            apart | log_rule_decision(self.session, decision.context.clients, decision.aggregation)
-        )
+        deviation = {} if honest_mean is None else honest_mean.deviation(decision.aggregation.aggregate)
+        rule_summary = log_rule_decision(self.session, decision.context.clients, decision.aggregation)
+        screened.aggregation.append(deviation | rule_summary)
         state.rule_memory = decision.aggregation.memory
         for update in updates:
             update.write(decision.aggregation.aggregate)

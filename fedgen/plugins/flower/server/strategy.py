@@ -41,22 +41,29 @@ def reported(
     most nodes report; a node that lacks one, or has no valid weight, is left out, with a line in the log.
     """
     replies = _drop_duplicates(replies)
+
+    # 1. A metric is kept if more than half of the nodes report it in the same shape.
     shapes_of_replies = [_shapes(reply.content) for reply in replies]
-    most = Counter(item for shapes in shapes_of_replies for item in shapes.items())
-    common = {name: shape for (name, shape), times in most.items() if 2 * times > len(replies)}
+    votes = Counter(item for shapes in shapes_of_replies for item in shapes.items())
+    common = {name: shape for (name, shape), count in votes.items() if 2 * count > len(replies)}
     for name in sorted({name for shapes in shapes_of_replies for name in shapes} - common.keys()):
         log(WARNING, "\t> Metrics without %r, which few nodes report", name)
+
+    # 2. A node counts if it reports all of these, and a valid weight where one is needed.
     valid = []
     for reply, shapes in zip(replies, shapes_of_replies, strict=True):
-        wrong = next(
-            (f"reports no {name!r} as the others do" for name in common if shapes.get(name) != common[name]), ""
-        )
-        if not wrong and weighted and not 0 <= _weight(reply.content, weight) <= WEIGHT_LIMIT:
-            wrong = f"has no valid number {weight!r} among its metrics"
-        if wrong:
-            log(WARNING, "\t> Metrics without node %d, which %s", reply.metadata.src_node_id, wrong)
+        lacking = [name for name in common if shapes.get(name) != common[name]]
+        problem = ""
+        if lacking:
+            problem = f"reports no {lacking[0]!r} as the others do"
+        elif weighted and not 0 <= _weight(reply.content, weight) <= WEIGHT_LIMIT:
+            problem = f"has no valid number {weight!r} among its metrics"
+        if problem:
+            log(WARNING, "\t> Metrics without node %d, which %s", reply.metadata.src_node_id, problem)
         else:
             valid.append(reply.content)
+
+    # 3. Aggregate the metrics. In a mean, the number of samples is not weighted by itself.
     if summarise is not None and valid:
         return summarise(valid, weight)
     if robust and valid:
@@ -208,6 +215,8 @@ class RuleStrategy(FedAvg):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         assert self.model is not None, "call configure_train first"
+
+        # 1. The replies become differences from the global model. Those that cannot be read are rejected.
         valid = self._receive(replies, server_round, is_train=True)
         readable, rows, weights, rejected = self._read(self.model, valid)
         root_update = None if self.root is None else self.model.difference(self.root(self.model.arrays))
@@ -221,6 +230,8 @@ class RuleStrategy(FedAvg):
             streams=self.streams,
             root=root_update,
         )
+
+        # 2. Admission rejects more. Only the admitted replies contribute metrics.
         decision = decide(self.rule, LocalRows(rows), weights, context, Limits(self.norm_limit, inf), len(rejected))
         assert decision.admission is not None
         rejected |= decision.admission.reasons_by_client([reply.metadata.src_node_id for reply in readable])
@@ -229,6 +240,8 @@ class RuleStrategy(FedAvg):
         kept = [reply for reply, good in zip(readable, decision.admission.mask.tolist(), strict=True) if good]
         metrics = self._summarise(kept, self.own_train_metrics) or MetricRecord()
         metrics["rejected"] = len(rejected)
+
+        # 3. The rule aggregates. Without a quorum no arrays are returned, so Flower keeps the current ones.
         quorum = decision.quorum
         if not quorum.met:
             counts = quorum.rows, quorum.needed, quorum.f
