@@ -136,6 +136,8 @@ def _describe_noise(gate: Gate) -> str:
     """Describe the noise from the costs that the gate will charge. Return "" if there is none."""
     experiment = gate.federation.experiment
     section = experiment.privacy
+
+    # The site adds no noise, so any guarantee is only the server's claim.
     if not gate.noisy:
         if section.epsilon is None:
             return ""
@@ -143,19 +145,24 @@ def _describe_noise(gate: Gate) -> str:
             f"The server claims to add noise to the aggregate (client-level epsilon {section.epsilon:g}), which this "
             "site cannot check. That protects against those who see the model, not against the server."
         )
+
     epsilon = gate.run_budget.epsilon  # a server can repeat rounds up to this limit
     guarantee = f"epsilon {epsilon:.3g}, delta {section.delta:g}"
-    if exact := sum(not costs for costs in gate.plan.values()) + len(gate.evaluation_rounds):
+
+    # An answer without a planned cost has no noise, and neither has an evaluation.
+    exact = sum(not costs for costs in gate.plan.values()) + len(gate.evaluation_rounds)
+    if exact:
         answers = len(gate.plan) + len(gate.evaluation_rounds)
         return (
             f"Noise covers only {answers - exact} of the {answers} answers ({guarantee}). The other "
             f"{exact} have none, and can reveal much about the samples."
         )
-    if (
-        max(epsilon, composed_epsilon(gate.planned_costs, min(section.delta, gate.allow.delta)))
-        > MAX_PROTECTIVE_EPSILON
-    ):
+
+    # A large delta makes weak noise look like a small epsilon, so the noise is also judged at the site's own delta.
+    strict_epsilon = composed_epsilon(gate.planned_costs, min(section.delta, gate.allow.delta))
+    if max(epsilon, strict_epsilon) > MAX_PROTECTIVE_EPSILON:
         return f"Almost nothing: the noise is too weak to hide a sample ({guarantee})."
+
     shared = gate.noise_contributors > 1 and shares_noise(experiment)
     return (
         f"Differential privacy, by noise that {'all sites add' if shared else 'this machine adds'}: with or without "

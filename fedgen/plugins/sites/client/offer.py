@@ -253,6 +253,8 @@ def _refusal_reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> It
     rounds = experiment.federation.rounds
     names = offer.names
     smallest_sum = experiment.min_clients_of(smallest_cohort(experiment))
+
+    # The offer must name this site, and must not contradict itself.
     if file.name not in names or len({*names}) < len(names):
         yield (
             f"this site is called {file.name!r}, and the experiment names {', '.join(names)}; each site needs a unique "
@@ -263,6 +265,8 @@ def _refusal_reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> It
         yield "data.dataset does not name these sites, as `fedgen run --sites` does"
     if rounds and registry.declared_class("method", method).traits.one_shot:
         yield f"federation.rounds = {rounds}, and training.method {method!r} finishes before the first round"
+
+    # It must stay within the operator's limits. A secure sum hides a site only among those that are in it.
     if allow.methods is not None and method not in allow.methods:
         yield f"training.method {method!r} is not among allow.methods ({', '.join(allow.methods) or 'none'})"
     if len(names) < allow.fewest_participants:
@@ -280,18 +284,20 @@ def _refusal_reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> It
     if method == "question" and parameters["epsilon"] == "none" and parameters["smallest"] < allow.smallest_group:
         rows = parameters["smallest"]
         yield f"groups of {rows} rows would be reported, fewer than allow.smallest_group = {allow.smallest_group}"
-    if allow.epsilon is not None and not composed_epsilon(requested_costs(experiment), allow.delta) <= allow.epsilon * (
-        1 + EPSILON_TOLERANCE
-    ):
-        yield (
-            f"the experiment does not guarantee a sample-level epsilon of {allow.epsilon:g} or less against the "
-            'server, as allow.epsilon requires: set privacy.epsilon and privacy.unit = "sample"'
-        )
-    if allow.epsilon is not None and file.keys.peers is None and shares_noise(experiment):
-        yield (
-            "this site would add only a share of the noise, and cannot verify that the others exist; name their keys "
-            "in `peers` in the site file, or leave privacy.sums out"
-        )
+
+    # A privacy budget needs a guarantee that holds against the server, which could make up the other sites.
+    if allow.epsilon is not None:
+        requested_epsilon = composed_epsilon(requested_costs(experiment), allow.delta)
+        if not requested_epsilon <= allow.epsilon * (1 + EPSILON_TOLERANCE):
+            yield (
+                f"the experiment does not guarantee a sample-level epsilon of {allow.epsilon:g} or less against the "
+                'server, as allow.epsilon requires: set privacy.epsilon and privacy.unit = "sample"'
+            )
+        if file.keys.peers is None and shares_noise(experiment):
+            yield (
+                "this site would add only a share of the noise, and cannot verify that the others exist; name their "
+                "keys in `peers` in the site file, or leave privacy.sums out"
+            )
 
 
 def smallest_cohort(experiment: Experiment) -> int:

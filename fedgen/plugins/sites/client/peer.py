@@ -116,6 +116,8 @@ class Peer:
         federation = self.federation
         row = trained[ROW]
         client_state = {name.removeprefix(KEPT): value for name, value in trained.items() if name != ROW}
+
+        # 1. The received models become messages, and their mixing weights an inbox: a sparse matrix with one row.
         senders = sorted(received)
         rows = [received[sender][0] for sender in senders]
         models = torch.stack(rows) if rows else row.new_empty(0, len(row))
@@ -124,17 +126,22 @@ class Peer:
         messages = Messages(models, np.array(senders, np.int64), weights, observe(federation, models))
         columns = np.arange(len(senders))
         inbox = sparse.csr_array((mixing, (np.zeros_like(columns), columns)), shape=(1, len(senders)))
+
+        # 2. The merge task of the simulation expects rows for all N peers, but reads only the receiver's. This peer's
+        # own therefore stand in for all.
         excluded = federation.common_state | {"model"}
-        others = self.expand_to_all_peers({name: value for name, value in before.state.items() if name not in excluded})
+        other_state = {name: value for name, value in before.state.items() if name not in excluded}
+        other_rows = self.expand_to_all_peers(other_state)
         own_rows = row.expand(federation.experiment.data.clients, -1)
         round_mixing = federation.network.mixing_in(round)
         start = choose_start_models(federation, self.expand_to_all_peers(before.state)["model"])
         layout = self.layout(before, round)
-        merge = MergeInputs(round, layout, own_rows, others, messages, mixing=round_mixing, start=start)
+        inputs = MergeInputs(round, layout, own_rows, other_rows, messages, mixing=round_mixing, start=start)
+
+        # 3. The task runs on a block of one receiver, whose result is the peer's next state.
         memories = Memories({self.client: before.memory} if before.memory else {})
-        report = merge_peers(
-            federation, merge, BlockInboxes(torch.tensor([self.client]), inbox, before.stacked, memories)
-        )
+        delivery = BlockInboxes(torch.tensor([self.client]), inbox, before.stacked, memories)
+        report = merge_peers(federation, inputs, delivery)
         state = {**before.state, **{name: value[0] for name, value in report.state.items()}}
         after = PeerState(state, client_state, report.batched_memory, report.memories.rule.get(self.client, {}))
         return after, report

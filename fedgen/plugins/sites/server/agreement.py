@@ -198,6 +198,7 @@ def gather_sites(
     deadline = time.monotonic() + file.keys.join_timeout_s
     pause = POLL_S
     awaited = {*offer.names} - {*file.keys.later}
+
     while awaited - replies.keys():
         missing = [name for name in offer.names if name not in replies]
         connected = {*transport.present()}
@@ -208,6 +209,8 @@ def gather_sites(
             for name in missing
             if name in connected
         }
+
+        # A refusal ends the run only if its site is awaited. Any other site can still join later.
         for name, answer in transport.ask(requests, file.keys.answer_timeout_s, lambda: None):
             if isinstance(answer, Answer) and "samples" in answer.reply:
                 replies[name] = check_reply(name, answer.reply)
@@ -217,6 +220,7 @@ def gather_sites(
                 reasons[name] = waiting_reason(answer)
         if refusals:
             raise FedgenError("\n".join(refusals))
+
         if awaited & reasons.keys():
             summary = by_reason({name: reasons[name] for name in missing if name in awaited & reasons.keys()})
             if time.monotonic() > deadline:
@@ -227,14 +231,24 @@ def gather_sites(
             say(f"waiting for {summary}")
             time.sleep(pause)
             pause = min(1.3 * pause, MAX_POLL_S)
+
+    return _roster_of(offer, file, run, replies)
+
+
+def _roster_of(offer: Offer, file: SitesFile, run: str, replies: Mapping[str, Mapping[str, Any]]) -> Roster:
+    """Build the roster from the replies to the offer, with average counts for the sites that have not replied."""
     average = {key: round(mean(int(reply[key]) for reply in replies.values())) for key in ("samples", "tested")}
-    in_order = [replies.get(name, average) for name in offer.names]
-    are_revealed = all(LABEL_COUNTS in each for each in in_order)
-    label_counts = tuple(tuple(each[LABEL_COUNTS]) for each in in_order) if are_revealed else None
-    counts, tested = (tuple(int(each[key]) for each in in_order) for key in ("samples", "tested"))
+    by_client = [replies.get(name, average) for name in offer.names]
+
+    are_revealed = all(LABEL_COUNTS in reply for reply in by_client)
+    label_counts = tuple(tuple(reply[LABEL_COUNTS]) for reply in by_client) if are_revealed else None
+    counts = tuple(int(reply["samples"]) for reply in by_client)
+    tested = tuple(int(reply["tested"]) for reply in by_client)
+
     packages = {name: {key: str(reply.get(key)) for key in ("fedgen", "torch")} for name, reply in replies.items()}
     absent = tuple(client for client, name in enumerate(offer.names) if name not in replies)
-    return Roster(RunManifest(offer, run, counts, tested, label_counts, keys_of(offer, file), absent), packages)
+    manifest = RunManifest(offer, run, counts, tested, label_counts, keys_of(offer, file), absent)
+    return Roster(manifest, packages)
 
 
 def keys_of(offer: Offer, file: SitesFile) -> tuple[str, ...]:

@@ -109,16 +109,17 @@ class EncryptedGossip(Gossip):
         """Let all peers train, and return their encrypted models and reports. `by_sender` is the mixing csc[N, N]."""
         run_state = session.run_state
         peers = range(session.federation.experiment.data.clients)
+
+        # Each peer is told its receivers, the entries of its column, and encrypts its model for them.
         common = bundle({"kind": "peer trains", "round": run_state.round}, {})
-        requests = [
-            DirectRequest(
-                torch.tensor([peer]),
-                run_state.clients.take(torch.tensor([peer])),
-                common,
-                {"receivers": by_sender.indices[by_sender.indptr[peer] : by_sender.indptr[peer + 1]].tolist()},
-            )
-            for peer in peers
-        ]
+        requests = []
+        for peer in peers:
+            client_state = run_state.clients.take(torch.tensor([peer]))
+            own_column = slice(by_sender.indptr[peer], by_sender.indptr[peer + 1])
+            receivers = by_sender.indices[own_column].tolist()
+            requests.append(DirectRequest(torch.tensor([peer]), client_state, common, {"receivers": receivers}))
+
+        # A peer without a valid answer counts as failed, and has no model to relay.
         models: dict[int, EncryptedModel] = {}
         reports = []
         for peer, answer in zip(peers, session.pool.map(ask_directly, requests, None), strict=True):
@@ -128,7 +129,7 @@ class EncryptedGossip(Gossip):
             if not reason and isinstance(answer, Answer):
                 try:
                     models[peer] = EncryptedModel.of(answer)
-                    details = RowDetails.of({"token": None, **answer.reply})
+                    details = RowDetails.of({"token": None, **answer.reply})  # the token comes with the merge
                     metrics, steps = details.metrics, details.noisy_steps
                 except Malformed as error:
                     reason = str(error)
@@ -142,6 +143,9 @@ class EncryptedGossip(Gossip):
     ) -> tuple[list[BlockReport], Tensor]:
         """Relay the models by the mixing matrix csr[N, N], and return the reports and model digests uint8[N, 32]."""
         run_state = session.run_state
+
+        # Only the peers that have trained merge. Each gets the ciphertexts of its senders, which are the entries of its
+        # row, with the keys that they have wrapped for it.
         requests = []
         for peer in models:
             own_row = slice(weights.indptr[peer], weights.indptr[peer + 1])
@@ -158,6 +162,8 @@ class EncryptedGossip(Gossip):
             bodies = {str(sender): model.body for sender, model in inbox.items()}
             common = bundle({"kind": "peer merges", "round": run_state.round}, bodies)
             requests.append(DirectRequest(torch.tensor([peer]), {}, common, {"sent": envelopes}))
+
+        # A peer that does not merge keeps its model, and so its digest.
         digests = run_state.state["model"].clone()
         reports = []
         for peer, answer in zip(models, session.pool.map(ask_directly, requests, None), strict=True):
@@ -165,6 +171,7 @@ class EncryptedGossip(Gossip):
             client_state: Tensors = {}
             if not reason and isinstance(answer, Answer):
                 try:
+                    # The metrics and the steps have come with the answer to the training.
                     details = RowDetails.of({"metrics": {}, "noisy_steps": 0, **answer.reply})
                     digests[peer] = torch.frombuffer(bytearray.fromhex(answer.reply["digest"]), dtype=torch.uint8)
                     client_state = details.state
