@@ -332,13 +332,23 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
     noise = NoiseSampler(method)
     noise_levels = NoiseLevels(method.counting.pair_noise, method.counting.sketch_noise)
     classes = method.run_info.targets.classes
+
+    # 1. The audit recomputes the summed counts, with new noise of the run's size. These have wider bins than the
+    # generator, so the attacks on them use a copy of it with their bins.
     counting, sketch = method.unpack_state(run.run_state.state)
-    counted = generator.joined(counting.bins(sketch))  # with bins as wide as those of the sums
-    release = CountsRelease.of(counted, groups, classes, noise.of_sum, noise_levels)
+    coarse_generator = generator.joined(counting.bins(sketch))
+    release = CountsRelease.of(coarse_generator, groups, classes, noise.of_sum, noise_levels)
     secrets, remarks = secrets_of(run, release, columns)
-    drawn = CountsRelease.of(generator, groups, classes, np.zeros, noise_levels)
-    findings = [drawn.membership(), release.membership_in(SUMS, release.members, release.counts, noise_levels.pairs)]
+
+    # 2. Membership inference, from the generator with its own bins, from the sums, and from one client's counts.
+    generator_release = CountsRelease.of(generator, groups, classes, np.zeros, noise_levels)
+    findings = [
+        generator_release.membership(),
+        release.membership_in(SUMS, release.members, release.counts, noise_levels.pairs),
+    ]
     findings += _attack_one_client(run, release, noise)
+
+    # 3. Attribute inference and reconstruction, for each secret.
     findings += [release.inference(secret) for secret in secrets]
     if len(release.members) <= MAX_RECONSTRUCTED:
         findings += [finding for secret in secrets for finding in release.reconstruction(secret)]
@@ -347,6 +357,8 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
             f"Reconstruction of a column from the sums was not tried, as there are more than {MAX_RECONSTRUCTED:,} "
             "people; the more there are, the less the sums reveal about each."
         )
+
+    # 4. The noise and a canary record test the epsilon that the ledger claims.
     planted = None
     measured = noise.measured() if method.private else ()
     if method.private:
@@ -359,6 +371,8 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
             )
     else:
         remarks.append("No noise was added to the sums: the run has no privacy guarantee to test.")
+
+    # 5. Property inference asks what the sums reveal about the population, which differential privacy does not hide.
     populations = tuple(map(release.populations, secrets))
     return Attacked(tuple(findings), planted, populations, tuple(remarks), noise=measured)
 

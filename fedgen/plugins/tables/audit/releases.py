@@ -114,10 +114,10 @@ def _measure_statistics(federation: Federation, method: Ggeur, cost: PrivacyCost
     exchange = method.exchange
     assert exchange.noise is not None
     no_sample = torch.zeros(0, method.features), torch.zeros(0, dtype=torch.int64)
-    one_sample = (
-        torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LARGE_NORM),
-        torch.zeros(1, dtype=torch.int64),
-    )
+    clipped_embedding = torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LARGE_NORM)
+    one_sample = clipped_embedding, torch.zeros(1, dtype=torch.int64)
+
+    # 1. Clients without samples send pure noise. A few are simulated, and their sum is scaled up to all sources.
     noise_sources = 1 if exchange.noise.full_noise_each else federation.run_info.clients
     simulated = min(CLIENTS, noise_sources)
     block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, ROUND_OFFSET)
@@ -127,16 +127,21 @@ def _measure_statistics(federation: Federation, method: Ggeur, cost: PrivacyCost
         for each in range(releases)
     ]
     noise = torch.stack(rows) * sqrt(noise_sources / simulated)
+
+    # 2. The sensitivity follows from the change by one sample that is as long as clipping allows.
     with_sample, without_sample = (
         exchange.encoding.encode(exchange.compute_statistics(*each)) for each in (one_sample, no_sample)
     )
     change = with_sample - without_sample
+
+    # 3. Statistics with the same planned noise share one measured standard deviation.
     deviations = torch.ones_like(change)
     for planned in exchange.noise.deviations.unique():
         of_kind = exchange.noise.deviations == planned
         deviations[of_kind] = noise[:, of_kind].std(correction=0)
-    if not deviations[change != 0].all():
+    if not deviations[change != 0].all():  # the sample changes a statistic that has no noise
         return MeasuredNoise(cost.what, cost.multiplier, 0.0, 0.0)
-    return estimate_multiplier(
-        cost.what, (noise / deviations).numpy(), float((change / deviations).norm()), cost.multiplier
-    )
+
+    standardised_noise = (noise / deviations).numpy()
+    sensitivity = float((change / deviations).norm())
+    return estimate_multiplier(cost.what, standardised_noise, sensitivity, cost.multiplier)

@@ -31,6 +31,7 @@ from fedgen.plugins.tables.schema import ONE_VALUE, Column, Schema
 
 def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Collection[str]) -> FeatureRows:
     """Encode a table, or raise SettingError at a cell or row that the schema does not allow."""
+    # 1. Encode the features and the label. Constant columns are left out, but their cells are still checked.
     declared = [with_gap_categories(declaration.columns[name], empty) for name in (*roles.features, roles.label)]
     columns = []
     errors = ErrorCollector()
@@ -42,6 +43,8 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
             code_column(table, declaration.columns[name], empty, declaration.path)
     errors.check()
     remarks = tuple(column.remark for column in columns if column.remark)
+
+    # 2. Drop the rows that lack a required value. `file_rows` has the positions in the file of those that remain.
     complete = np.ones(len(table.places), np.bool_)
     for column in columns:
         if column.column.missing == "drop":
@@ -54,6 +57,8 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
     if len(file_rows) < len(table.places):
         columns = [column.select(file_rows) for column in columns]
         table = table.select(file_rows.tolist())
+
+    # 3. Build the samples and the schema, and check the derived columns against them.
     *features, label = columns
     table = _as_declared(table, columns)
     _check_derived(table, declaration)
@@ -61,13 +66,14 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
     checked_values = [
         column.known if column.filled and not column.has_missing else column.values for column in features
     ]
-    x = matrix(
-        features, fine=any(column.is_coarse(values) for column, values in zip(features, checked_values, strict=True))
-    )
+    loses_digits = any(column.is_coarse(values) for column, values in zip(features, checked_values, strict=True))
+    x = matrix(features, fine=loses_digits)
     labels = label.values.astype(np.int64 if label.column.categories else np.float32)
     dropped = len(complete) - len(file_rows)
     schema = Schema(_columns(declaration, roles, features, label), dropped, declaration.rules, declared=True)
     check_formulas(table, schema, x, declaration.path)
+
+    # 4. Drop the rows that break a rule. Unless the schema allows that, such a row is an error.
     broken = _rule_violations(table, declaration, schema, x, labels)
     if broken.any():
         obeying = np.flatnonzero(~broken)
@@ -78,6 +84,7 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
         )
         table = table.select(obeying.tolist())
         file_rows, x, labels = file_rows[obeying], x[obeying], labels[obeying]
+
     if not label.column.categories:
         remarks = (*remarks, *target_remarks(label.values))
     return FeatureRows(

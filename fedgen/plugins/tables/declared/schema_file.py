@@ -240,6 +240,8 @@ def _declare_times(name: str, type: str, keys: NotationKeys, where: str) -> Decl
     unit = UNITS.get(type, "")
     if keys.step and (type == "date" or not unit):
         raise SettingError(f"{where}: step is for numbers and, in minutes, for times; leave it out")
+
+    # The bounds are parsed like the cells of a table, so that they have the same notation and unit.
     if keys.range is not None:
         table = CellTable({name: keys.range}, [(Path(where), 1)] * 2)
         bounds, unit_of_bounds = kind.numbers(table, name, keys.range, ReadingHints(()))
@@ -248,9 +250,16 @@ def _declare_times(name: str, type: str, keys: NotationKeys, where: str) -> Decl
             raise SettingError(f"{where}: range: expected {example}, got {[*keys.range]}")
         low, high = (bounds[cell] for cell in keys.range)
         unit = unit_of_bounds
+        # An upper bound at midnight, as a date without a time is, includes that whole day.
         if type == "date and time" and whole_days(np.array([high]), unit):
             high = round(high + LAST_SECOND, 9)
-    decimals = int(type != "date") if type in UNITS else kind.decimals(np.array([low or 0.0, high or 0.0]), unit)
+
+    # For dates and times, `decimals` is a precision: 0 for days, 1 for minutes, and 2 if the range shows seconds.
+    if type in UNITS:
+        decimals = 0 if type == "date" else 1
+    else:
+        decimals = kind.decimals(np.array([low or 0.0, high or 0.0]), unit)
+
     return DeclaredColumn(
         name,
         type,
@@ -260,8 +269,8 @@ def _declare_times(name: str, type: str, keys: NotationKeys, where: str) -> Decl
         high=high,
         decimals=max(decimals, kind.decimals_written(keys.range or ())),
         unit=unit,
-        step=keys.step and keys.step / MINUTES[unit],
-        format=keys.format or "" if isinstance(keys, DateKeys) else "",
+        step=keys.step and keys.step / MINUTES[unit],  # the file gives it in minutes
+        format=(keys.format or "") if isinstance(keys, DateKeys) else "",
         near=_formula_of(keys.near, where),
         missing=keys.missing,
         outside=keys.outside,
@@ -300,12 +309,15 @@ def _check_names(declaration: Declaration) -> None:
     label = declaration.head.label
     if label is not None and label not in columns:
         raise SettingError(f"{declaration.path}: label = {label!r} is not a column; {suggest(label, columns)}")
+
     test = declaration.head.test
     if test is not None and test in columns and columns[test].type not in LEFT_OUT:
         raise SettingError(
             f"{declaration.path}: test = {test!r} means that the column is not a feature, but [columns] has it as "
             f"{columns[test].type!r}; leave it out of one of them"
         )
+
+    # A lookup needs a source that is neither left out nor a lookup itself, and a cell for each of its categories.
     for name, column in columns.items():
         if column.derived is None:
             continue

@@ -278,6 +278,8 @@ class ColumnFacts:
 def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
     """Return a column's keys for a schema file, and a comment. A `label` with few values is categorical."""
     known = facts.cells.known
+
+    # The first type that fits is taken. These four follow from what is already known of the column.
     if not known:
         return {"type": "text"}, "left out: no row has a value"
     if facts.is_identifier and not label:
@@ -286,6 +288,8 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
         return {"type": "category", "categories": facts.raw.known[:1]}, f"the same in {facts.rows}"
     if facts.kind and facts.kind != CATEGORY.name:
         return _time_keys(facts), f"from {facts.rows}{'; choose one format' if facts.open else ''}"
+
+    # Numbers, even with a few other cells, which are taken for errors.
     numeric = np.flatnonzero(~np.isnan(facts.cells.numbers))
     is_categorical = facts.kind or (label and len(known) <= FEW)
     if len(numeric) >= MIN_NUMERIC_FRACTION * len(known) and not is_categorical:
@@ -295,31 +299,42 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
         if keys["type"] == "whole number" and len(known) >= MIN_IDENTIFIERS and facts.cells.counts.max() == 1:
             remarks += '; all are different: if they identify individuals, set type = "identifier"'
         return keys, f"from {facts.rows}{remarks}"
+
+    # Numbers in a notation that cannot be used are left out, rather than taken for categories.
     if len(known) > FEW and (forms := find_unusable_numbers(known)):
         return {"type": "text"}, f"left out: {forms[1]!r}, {forms[0]}"
-    if is_yes_by_cell := answers({*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known):
+
+    # Yes or no. The schema names the two spellings unless they are the default ones.
+    distinct = {*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known
+    if is_yes_by_cell := answers(distinct):
         spelled = [min(cell for cell, is_yes in is_yes_by_cell.items() if is_yes == wanted) for wanted in (False, True)]
         names = {} if spelled == ["no", "yes"] else {"categories": spelled}
         return {"type": "yes/no", **names, **facts.missing("drop" if label else "mark")}, f"from {facts.rows}"
+
+    return _category_keys(facts, label)
+
+
+def _category_keys(facts: ColumnFacts, label: bool) -> tuple[Keys, str]:
+    """Return the keys and the comment of a column of categories, or of free text if it has too many values."""
+    known = facts.cells.known
     max_categories = most_categories(facts.cells.rows)
     if label and are_numbers(known):  # 1.0 is the class 1
         known = [*map(reading, known)]
-    categories = known if len(known) > MAX_SPELLINGS * max_categories else sort_categories({*spellings(known).values()})
+
+    # With so many distinct cells, merging their spellings is not expected to leave few enough.
+    is_free_text = len(known) > MAX_SPELLINGS * max_categories
+    categories = known if is_free_text else sort_categories({*spellings(known).values()})
     if len(categories) > max_categories:
         return {"type": "text"}, f"left out: {len(categories):,} different texts in {facts.rows}"
-    absent = [
-        cell
-        for cell, is_missing in zip(facts.cells.names, facts.cells.missing.tolist(), strict=True)
-        if cell and is_missing
-    ]
+
+    cells = zip(facts.cells.names, facts.cells.missing.tolist(), strict=True)
+    missing_spellings = [cell for cell, is_missing in cells if cell and is_missing]
     missing = facts.missing("drop" if label else "category")
-    if absent and "" not in facts.cells.names and not label:  # keep the file's spelling of missing values
-        categories = [*categories, min(absent)]
-    return {
-        "type": "category",
-        "categories": categories,
-        **missing,
-    }, f"from {facts.rows}{_rare_categories_remark(facts.cells)}"
+    if missing_spellings and "" not in facts.cells.names and not label:  # keep the file's spelling of missing values
+        categories = [*categories, min(missing_spellings)]
+
+    keys = {"type": "category", "categories": categories, **missing}
+    return keys, f"from {facts.rows}{_rare_categories_remark(facts.cells)}"
 
 
 def _rare_categories_remark(cells: Cells) -> str:

@@ -33,6 +33,8 @@ def describe_data(
     """Describe a table file. The arguments are those of the data set `table`."""
     table = samples_of(read_table(path, header), CURRENT_READER)
     draft = draft_of(table, path, label, client, decimal)
+
+    # Load the table as a run would, with the draft's roles. If the draft has no label, the last column stands in.
     label = str(draft.roles.get("label") or [*table.columns][-1])
     is_classification = draft.columns[label][0].get("type") in ("category", "yes/no")
     source = OwnTable(
@@ -47,16 +49,17 @@ def describe_data(
         header=header,
     )
     data, errors = _load_usable(source, table)
+
+    # Unlike this trial, a run does not ignore free text by itself, so each such column gets a remark.
     texts = [name for name, (keys, _) in draft.columns.items() if keys.get("type") == "text"]
-    remarks = [
-        *([draft.label_problem] if draft.label_problem else []),
-        *errors,
-        *(
-            f"column {name!r} is {draft.columns[name][1]}; for a run, set ignore = [{name!r}]"
-            for name in texts
-            if table.cells_with_value(name, MISSING)
-        ),
-    ]
+    remarks = [draft.label_problem] if draft.label_problem else []
+    remarks += errors
+    for name in texts:
+        if table.cells_with_value(name, MISSING):
+            _, comment = draft.columns[name]
+            remarks.append(f"column {name!r} is {comment}; for a run, set ignore = [{name!r}]")
+
+    # The overview shows how the run reads a column, and the draft's guess only where the run has not read it.
     if data is None:
         return Description(draft, draft.overview, tuple(remarks))
     known = {column.name: column for column in data.overview}

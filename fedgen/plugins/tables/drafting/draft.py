@@ -87,47 +87,43 @@ def draft_of(
     raw: CellTable, path: Path, label: str | None = None, client: str | None = None, decimal: Mark | None = None
 ) -> Draft:
     """Draft the schema of a table of text cells."""
-    label, client = (
-        _column_named(name, raw, path) for name in (label, client or ("client" if "client" in raw.columns else None))
-    )
+    label = _column_named(label, raw, path)
+    client = _column_named(client or ("client" if "client" in raw.columns else None), raw, path)
     if label is not None and label == client:
         raise SettingError(f"column {label!r} cannot have both the labels and the owners; name another one")
+
+    # 1. Parse the distinct cells of each column. The columns of the owner and of the split get no declaration.
     cells = {name: Cells.of(column, MISSING) for name, column in raw.columns.items()}
     table, ambiguous_dates = _read(raw, cells, {name for name in (label, client) if name}, decimal)
     test = next((name for name, column in cells.items() if {*map(str.lower, column.names[:3])} in SPLITS), None)
     numbers = {name: replace(column, names=tuple(table.columns[name])) for name, column in cells.items()}
     sentinels = {name: _count_sentinels(table, name, column, numbers[name]) for name, column in cells.items()}
-    facts = {
-        name: ColumnFacts(
-            name,
-            numbers[name].without(sentinels[name]),
-            column.without(sentinels[name] if name in table.kinds else ()),
-            table.kinds.get(name, ""),
-            table.units.get(name, ""),
-            name in table.hidden or (not has_notation and is_identifier(name, raw.columns[name], codes=True)),
-            name in ambiguous_dates,
+    facts = {}
+    for name, column in cells.items():
+        if name in (client, test):
+            continue
+        texts = raw.columns[name]
+        has_notation = table.kinds.get(name, CATEGORY.name) != CATEGORY.name  # distinct dates are no identifiers
+        facts[name] = ColumnFacts(
+            name=name,
+            cells=numbers[name].without(sentinels[name]),
+            raw=column.without(sentinels[name] if name in table.kinds else ()),
+            kind=table.kinds.get(name, ""),
+            unit=table.units.get(name, ""),
+            is_identifier=name in table.hidden or (not has_notation and is_identifier(name, texts, codes=True)),
+            open=name in ambiguous_dates,
         )
-        for name, column in cells.items()
-        for has_notation in [table.kinds.get(name, CATEGORY.name) != CATEGORY.name]
-        if name not in (client, test)
-    }
-    why = ""
+
+    # 2. Choose the label, and guess the type of each column.
+    label_problem = ""
     if label is None:
-        others = {name: fact.cells.column for name, fact in facts.items() if name not in table.hidden}
-        try:
-            dated = {name for name, kind in table.kinds.items() if kind == "date"}
-            label = default_label(others, "classes", path.name, dated)
-        except SettingError as error:
-            why = f"name it: {str(error).partition(' is not set, and ')[2].partition(';')[0]}"
+        label, label_problem = _guess_label(table, facts, path)
     columns = {name: guess_keys(fact, name == label) for name, fact in facts.items()}
     for name, rows_by_sentinel in sentinels.items():
         if rows_by_sentinel and name in columns:
-            keys, comment = columns[name]
-            shown = " and ".join(f"{sentinel} in {rows:,} rows" for sentinel, rows in rows_by_sentinel.items())
-            columns[name] = (
-                {**keys, "same": dict.fromkeys(rows_by_sentinel, "")},
-                f"{comment}; {shown} is treated as missing",
-            )
+            columns[name] = _with_sentinels(*columns[name], rows_by_sentinel)
+
+    # 3. A column that follows exactly from others becomes derived, and one that nearly does gets the key `near`.
     relations = find_relations(
         {name: fact for name, fact in facts.items() if name != label},
         {name: keys for name, (keys, _) in columns.items()},
@@ -135,16 +131,37 @@ def draft_of(
     for name, keys in relations.derived.items():
         columns[name] = keys, f"follows from {keys['from']} in all {len(raw.places):,} rows"
     for name, formula in relations.approximate.items():
-        columns[name] = {**columns[name][0], "near": str(formula)}, columns[name][1]
+        keys, comment = columns[name]
+        columns[name] = {**keys, "near": str(formula)}, comment
+
+    # 4. Collect the top-level keys that are set, and summarise every column of the file.
     roles = {"label": label, "client": client, "test": test, "decimal": table.decimal if table.decimal == "," else None}
-    known = {key: value for key, value in roles.items() if value}
+    set_roles = {key: value for key, value in roles.items() if value}
     overview = tuple(
         facts[name].summary(columns[name][0], name == label)
         if name in facts
         else ColumnSummary(name, "owner" if name == client else "train or test")
         for name in raw.columns
     )
-    return Draft(path.name, len(raw.places), known, columns, relations.rules, why, _owners(client, cells), overview)
+    owners = _owners(client, cells)
+    return Draft(path.name, len(raw.places), set_roles, columns, relations.rules, label_problem, owners, overview)
+
+
+def _guess_label(table: CellTable, facts: Mapping[str, ColumnFacts], path: Path) -> tuple[str | None, str]:
+    """Return the column that a run would take for its classes and "", or else None and the reason."""
+    candidates = {name: fact.cells.column for name, fact in facts.items() if name not in table.hidden}
+    dated = {name for name, kind in table.kinds.items() if kind == "date"}
+    try:
+        return default_label(candidates, "classes", path.name, dated), ""
+    except SettingError as error:  # only its reason applies to a draft, not its key and its remedy
+        reason = str(error).partition(" is not set, and ")[2].partition(";")[0]
+        return None, f"name it: {reason}"
+
+
+def _with_sentinels(keys: Keys, comment: str, rows_by_sentinel: Mapping[str, int]) -> tuple[Keys, str]:
+    """Declare a column's missing-value codes as other spellings of an empty cell."""
+    shown = " and ".join(f"{sentinel} in {rows:,} rows" for sentinel, rows in rows_by_sentinel.items())
+    return {**keys, "same": dict.fromkeys(rows_by_sentinel, "")}, f"{comment}; {shown} is treated as missing"
 
 
 def _count_sentinels(table: CellTable, name: str, written: Cells, numbers: Cells) -> Mapping[str, int]:

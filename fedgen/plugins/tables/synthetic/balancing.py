@@ -57,6 +57,7 @@ def balance_bins(
 
     Source: the aim is that of Y. Chen, M. Welling, A. Smola, Super-samples from kernel herding, UAI 2010.
     """
+    # 1. Each bin gets its marks. `blocks` says where those of each column lie among the marks of all.
     shares = weights / weights.sum()
     limit = min(max(MAX_TOTAL_MARKS // len(distributions), 1), MAX_MARKS)
     marks = [
@@ -64,11 +65,18 @@ def balance_bins(
         for distribution, is_named in zip(distributions, named, strict=True)
     ]
     blocks = [slice(*ends) for ends in pairwise(np.cumsum([0, *(of_bins.shape[1] for of_bins in marks)]))]
+
+    # 2. Compare the sums of products of marks with their expectation. Within a component the columns are
+    # independent, so it follows from their mean marks. No swap changes the products within one column.
     of_kinds = np.hstack([distribution @ of_bins for distribution, of_bins in zip(distributions, marks, strict=True)])
     of_rows = np.hstack([of_bins[column] for of_bins, column in zip(marks, numbers.T, strict=True)])
-    errors = of_rows.T @ of_rows - np.rint(len(kinds) * (of_kinds.T * shares) @ of_kinds)
+    observed = of_rows.T @ of_rows
+    expected = np.rint(len(kinds) * (of_kinds.T * shares) @ of_kinds)
+    errors = observed - expected
     for block in blocks:
         errors[block, block] = 0
+
+    # 3. Each sweep pairs rows at random. Column by column, the pairs that lower the error most swap their bins.
     numbers = numbers.copy()
     for _ in range(SWEEPS):
         pairs = _pairs(kinds, random)
@@ -78,6 +86,7 @@ def balance_bins(
         squared_norms = np.square(differences).sum(1)
         for column, block in enumerate(blocks):
             swapped, change = _swaps(differences, squared_norms, errors[block], block, int(SWAPPED * sqrt(len(kinds))))
+            # Update the errors and the marks in place. A swap negates its differences, so their norms stay.
             errors[block] += change
             errors[:, block] += change.T
             differences[swapped, block] *= -1

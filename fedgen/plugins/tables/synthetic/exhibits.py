@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, log10
 
@@ -73,6 +73,8 @@ def exhibits_of(
     """Yield the report items. `words` describes the privacy of the release, and `lost` the lost relations."""
     similarity = likeness(real, drawn, label)
     numbers, others = in_numbers(real, drawn)
+
+    # The texts explain the score and its limits, and name the relations that were lost.
     words += (
         " Quality is the mean similarity of columns and of pairs that depend on each other, where 1 means identical. "
         "The plots show real rows, which only a simulation has in one place; leave them out (tracking.report = false) "
@@ -85,9 +87,19 @@ def exhibits_of(
     if lost:
         first = "These relations of columns are weaker in the synthetic rows by a third or more; 1 is the strongest."
         yield Text("rows-lost", "Relations that were lost", "\n\n".join([first, *lost]), section=SECTION)
-    for index, name in enumerate(sorted(similarity.columns, key=similarity.columns.__getitem__)[:MAX_COLUMNS]):
-        plot = _plot_days if are_days(real[name]) else _plot_numbers if is_numeric(numbers[name]) else _plot_categories
+
+    # The plots and the table show the columns and the pairs that are least alike.
+    worst_columns = sorted(similarity.columns, key=similarity.columns.__getitem__)[:MAX_COLUMNS]
+    for index, name in enumerate(worst_columns):
+        plot: Callable[[str, str, Array, Array, float], ReportItem]
+        if are_days(real[name]):
+            plot = _plot_days
+        elif is_numeric(numbers[name]):
+            plot = _plot_numbers
+        else:
+            plot = _plot_categories
         yield plot(f"rows-column-{index}", name, numbers[name], others[name], similarity.columns[name])
+
     pairs = similarity.worst_pairs[:MAX_PAIRS]
     yield Table(
         "rows-pairs",

@@ -81,9 +81,15 @@ def likeness(real: Mapping[str, Array], synthetic: Mapping[str, Array], label: s
     check_columns(real, synthetic)
     real, synthetic = in_numbers(real, synthetic)
     numeric = {name for name, cells in real.items() if is_numeric(cells)}
+
+    # Each column becomes (real, synthetic). As in SDMetrics, `codes` bins each table by its own range. That hides a
+    # shift or a change of scale, so `shared` bins both by the range of the real table.
     both = {name: _both(name, cells, synthetic[name], name in numeric) for name, cells in real.items()}
     codes = {name: _encode_both(*cells, name in numeric, shared=False) for name, cells in both.items()}
     shared = {name: _encode_both(*cells, name in numeric, shared=True) for name, cells in both.items()}
+
+    # Two numeric columns are compared by their correlation, and any other pair by its joint distribution. Index 0 is
+    # the real table, which alone decides whether a pair depends on each other.
     pairs: dict[Pair, float] = {}
     with_shared_bins: dict[Pair, float] = {}
     strong: set[Pair] = set()
@@ -98,8 +104,11 @@ def likeness(real: Mapping[str, Array], synthetic: Mapping[str, Array], label: s
             counts = _joint(codes[first], codes[second])
             pairs[pair] = 1 - _total_variation(*counts)
             depends = _association(counts[0]) > STRONG_ASSOCIATION
-        strong |= {pair} if depends else set()
+        if depends:
+            strong.add(pair)
+
     columns = {name: _likeness(*cells, name in numeric) for name, cells in both.items()}
+    # A constant column has no correlation, so its numeric pairs have no score.
     defined = {pair: score for pair, score in pairs.items() if not np.isnan(score)}
     groups = {} if label is None else dict(_groups(real, synthetic, label, numeric))
     return TableLikeness(columns, defined, with_shared_bins, frozenset(strong), groups)
