@@ -55,44 +55,39 @@ class PrivateSteps:
         self.step_counts.append(steps)
         rows = task.start.clone(memory_format=torch.contiguous_format)
         state = {name: value.clone() for name, value in task.optimizer_state.items()}
-        real = torch.arange(task.samples.index.shape[1]) < counts[:, None]
+        is_sample = torch.arange(task.samples.index.shape[1]) < counts[:, None]  # the rest of a row is padding
         randomness = _Randomness(task.seeds if self.repeatable else None, rows.device)
-        total = rows.new_zeros(len(rows), len(task.optimizer_steps))
-        seen = torch.zeros(total.shape)
+        loss_sums = rows.new_zeros(len(rows), len(task.optimizer_steps))
+        seen = torch.zeros(loss_sums.shape)
+
         for step in range(steps):
-            chosen = real & (on_host(randomness.uniform(*real.shape)) < self.rate)
-            width = max(1, int(chosen.sum(1).max()))
-            places = chosen.int().argsort(dim=1, descending=True, stable=True)[:, :width]
-            mask = chosen.gather(1, places).to(rows.device)
-            draws = None
-            if task.batches.draws is not None:  # public numbers would tie a sample's augmentation to the other samples
-                augmenter = task.batches.draws.augmenter
-                uniforms = on_host(randomness.uniform(*places.shape, augmenter.width)).float().clamp(2**-24, 1 - 2**-24)
-                draws = augmenter.draws((uniforms * chosen.gather(1, places)[..., None]).numpy(), rows.device)
-            places = places.where(real.gather(1, places), 0)  # a model may reject padding, even if it does not count
-            ((x, y),) = load(task.samples, [Wanted(task.samples.index.gather(1, places.to(rows.device)), draws)])
+            # 1. Poisson sampling: each sample joins the batch independently.
+            chosen = is_sample & (on_host(randomness.uniform(*is_sample.shape)) < self.rate)
+            x, y, mask = _load_chosen(task, chosen, is_sample, randomness, rows.device)
+
             for number, optimizer_step in enumerate(task.optimizer_steps):
                 if not optimizer_step.is_due(step):
                     continue
                 seen[:, number] += chosen.sum(1)
-                trained = rows[:, optimizer_step.objective.columns]
+                columns = optimizer_step.objective.columns
+                trained = rows[:, columns]
+
+                # 2. Sum the clipped gradients, and add noise. All turns of a step are on the same samples, so the
+                # sensitivity of k turns together is sqrt(k) * clip.
                 drawn = randomness.draw_values(optimizer_step.objective, *mask.shape)
                 gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask, most)
-                # All turns of a step are on the same samples, and share its noise.
                 deviation = self.multiplier * self.clip * sqrt(len(task.optimizer_steps))
-                gradients = (add_noise(gradients, deviation, randomness.normal(*gradients.shape)) / self.batch_size).to(
-                    rows
-                )
-                control = (
-                    None
-                    if task.adjustment.control is None
-                    else task.adjustment.control[:, optimizer_step.objective.columns]
-                )
-                task.adjustment.apply(gradients, trained, task.start[:, optimizer_step.objective.columns], control)
+                gradients = add_noise(gradients, deviation, randomness.normal(*gradients.shape))
+                gradients = (gradients / self.batch_size).to(rows)
+
+                # 3. The adjustment, such as FedProx's term, and the optimiser see only the noisy gradient.
+                control = None if task.adjustment.control is None else task.adjustment.control[:, columns]
+                task.adjustment.apply(gradients, trained, task.start[:, columns], control)
                 unused = task.without_gradient(task.model.reach.unused)
                 optimizer_step.apply(trained, gradients, optimizer_step.extract_state(state), unused)
-                total[:, number] += losses
-        losses = total / seen.clamp_min(1).to(total)
+                loss_sums[:, number] += losses
+
+        losses = loss_sums / seen.clamp_min(1).to(loss_sums)
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})
 
     def _sum_clipped(
@@ -119,6 +114,26 @@ class PrivateSteps:
                 losses[here[0]] += (loss * mask[here]).sum(1)
                 del sample_gradients  # before the next ones are computed
         return gradients, losses
+
+
+def _load_chosen(
+    task: Task, chosen: Tensor, is_sample: Tensor, randomness: _Randomness, device: torch.device
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Load the samples chosen[n, m] as padded batches x[n, b, ...] and y[n, b, ...], and their mask[n, b]."""
+    # The sort moves each client's chosen samples to the front.
+    width = max(1, int(chosen.sum(1).max()))
+    places = chosen.int().argsort(dim=1, descending=True, stable=True)[:, :width]
+    mask = chosen.gather(1, places).to(device)
+
+    draws = None
+    if task.batches.draws is not None:  # public numbers would tie a sample's augmentation to the other samples
+        augmenter = task.batches.draws.augmenter
+        uniforms = on_host(randomness.uniform(*places.shape, augmenter.width)).float().clamp(2**-24, 1 - 2**-24)
+        draws = augmenter.draws((uniforms * chosen.gather(1, places)[..., None]).numpy(), device)
+
+    places = places.where(is_sample.gather(1, places), 0)  # a model may reject padding, even if it does not count
+    ((x, y),) = load(task.samples, [Wanted(task.samples.index.gather(1, places.to(device)), draws)])
+    return x, y, mask
 
 
 def computed_at_once(clients: int, width: int, size: int) -> tuple[int, int]:

@@ -215,19 +215,27 @@ class Fit:
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
         buffers = {name: value.clone() for name, value in trainer.buffers_of(block).items()}
-        passes, personal = Passes(trainer, block), PersonalModels(model, buffers, block)
-        epochs, lr = trainer.epochs or 1, trainer.optimizer_of(block.round).lr
+        passes = Passes(trainer, block)
+        personal = PersonalModels(model, buffers, block)
+        epochs = trainer.epochs or 1
+        lr = trainer.optimizer_of(block.round).lr
         rows, states, scalars, extras = [], [], [], {}
         passes.expect(epochs)
+
         for row, client in enumerate(block.clients.tolist()):
+            # 1. Each client gets a new module with its weights and buffers, its loader, and its stored state.
             module = module_at(model, block.start[row], {name: value[row] for name, value in buffers.items()})
             loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset, partial(passes.batches, row))
             state = read_tree(block.client_state, row)
             context = FitContext(block.round, client, epochs, lr, model.device, state, {}, trainer, block, row)
+
+            # 2. The function trains. Its seed depends on the client and the round, so the block does not matter.
             guard = model.guard_frozen(self.key, module)
             with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(_seed_of(block, row))
                 scalars.append(scalars_of(self.function(model.for_custom_code(module), loader, context), self.key))
+
+            # 3. Read back what it has left in the module and in the context.
             tensors = list_module_tensors(module)
             rows.append(checked_row(model, tensors, self.key))
             model.check_buffers(self.key, module)
@@ -240,13 +248,15 @@ class Fit:
                 extras[client] = encode_tree(context.send, "context.send", model.device)
             elif context.send:
                 raise FedgenError(f"{self.key} fills context.send, but {self.cannot_send}")
+
+        # The results of all clients are stacked. A metric needs only one client that reports it.
         client_state = as_client_state(buffers, block.client_state)
         client_state |= write_trees(states, block.client_state, model.device) | personal.state
         metrics = {
             name: torch.tensor([each.get(name, NOT_REPORTED) for each in scalars], device=model.device)
             for name in dict.fromkeys(chain.from_iterable(scalars))
         }
-        no_losses = block.start.new_zeros(len(rows), 0)
+        no_losses = block.start.new_zeros(len(rows), 0)  # the function's loss is among its metrics
         return Trained(
             torch.stack(rows), no_losses, {}, steps_of(trainer, block), buffers, client_state, metrics, extras
         )

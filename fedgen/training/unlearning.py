@@ -151,6 +151,7 @@ def unlearn_backdoors(model: Model, row: Tensor, x: Tensor, y: Tensor, classes: 
     triggers so far, drawn in proportion to exp(-2 loss), by SGD with momentum 0.9, gradients clipped to norm 1, and a
     linear decay of `lr`.
     """
+    # Triggers work on images [s, channels, h, w]. A classifier converts them back to the form of the samples.
     channels_last = channel_axis(x.shape[1:]) == 2
     images = x[:, None] if x.dim() == 3 else x.movedim(3, 1) if channels_last else x
 
@@ -163,28 +164,34 @@ def unlearn_backdoors(model: Model, row: Tensor, x: Tensor, y: Tensor, classes: 
         return classify
 
     with isolated_rng(), torch.enable_grad():
-        student, original = module_at(model, row), module_at(model, row).eval()
-        classify, teacher = classifier(student), classifier(original)
+        # The student is trained, and the teacher keeps the predictions of the original model.
+        student = module_at(model, row)
+        original = module_at(model, row).eval()
+        classify = classifier(student)
+        teacher = classifier(original)
         seed_rng(seed ^ 1)  # for dropout
         noise = DeviceNoise(seed, row.device)
         parameters = [parameter for parameter in student.parameters() if parameter.requires_grad]
         optimizer = torch.optim.SGD(parameters, lr, momentum=0.9)
         groups = torch.arange(classes, device=row.device).split(CLASSES_AT_ONCE)
         found: list[Triggers] = []
+
         for cycle, area in enumerate(AREAS):
+            # 1. Invert the triggers to which the student responds now.
             with evaluating(student):
                 squares = None if cycle % 2 else best_squares(classify, images, area, noise)
                 found += [invert_triggers(classify, images, targets, area, noise, squares) for targets in groups]
             triggers = Triggers.joined(found)
-            bounds = (-2 * triggers.losses).softmax(0).tolist()
-            cumulative = torch.tensor(bounds).cumsum(0).to(row.device)  # on a GPU, cumsum is not deterministic
+
+            # 2. Train on stamped images. Strong triggers, which have low losses, are drawn more often.
+            probabilities = (-2 * triggers.losses).softmax(0).tolist()
+            cumulative = torch.tensor(probabilities).cumsum(0).to(row.device)  # on a GPU, cumsum is not deterministic
             for step in range(cycle * TRAINING_STEPS, (cycle + 1) * TRAINING_STEPS):
                 batch = _draw_indices(noise, len(images), BATCH_SIZE)
-                chosen = (noise.uniform(BATCH_SIZE, 1) > cumulative[:-1]).sum(1)
+                chosen = (noise.uniform(BATCH_SIZE, 1) > cumulative[:-1]).sum(1)  # one trigger for each image
                 optimizer.zero_grad()
-                loss = unlearning_loss(
-                    classify, teacher, _shift_images(images[batch], noise), y[batch], triggers, chosen
-                )
+                shifted = _shift_images(images[batch], noise)
+                loss = unlearning_loss(classify, teacher, shifted, y[batch], triggers, chosen)
                 torch.autograd.backward(loss)
                 nn.utils.clip_grad_norm_(parameters, 1.0)
                 optimizer.param_groups[0]["lr"] = lr * (1 - step / (len(AREAS) * TRAINING_STEPS))

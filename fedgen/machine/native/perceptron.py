@@ -122,6 +122,8 @@ def train(layers: Layers, descent: Descent, work: KernelInput, results: Results)
     kernels = library()
     if kernels is None or missing():
         raise RuntimeError(missing())
+
+    # The sizes have the letters of `KernelInput`.
     n, s, b = work.index.shape
     t = len(work.y)
     m = work.client_samples.shape[1]
@@ -130,20 +132,22 @@ def train(layers: Layers, descent: Descent, work: KernelInput, results: Results)
     total = results.total
     if (results.rows is None) == (total is None):
         raise ValueError("the kernel writes rows or their total")
-    starts = len(work.start)
+    has_own_starts = len(work.start) > 1
     widths = layers.widths.tolist()
-    places = (ctypes.c_void_p * (depth + 1))()
-    for place, kept in enumerate(work.kept):
-        places[place] = _address(kept, BYTE, n, s, b, widths[place])
+
+    # The kernel gets bare pointers, so `_address` checks each array. Their order is that of `ARRAYS`.
+    dropout_masks = (ctypes.c_void_p * (depth + 1))()
+    for layer, kept in enumerate(work.kept):
+        dropout_masks[layer] = _address(kept, BYTE, n, s, b, widths[layer])
     arrays = (
         *layers.addresses,
-        ctypes.addressof(places),
+        ctypes.addressof(dropout_masks),
         _address(work.x, FLOAT, t, widths[0]),
         _address(work.y, INT, t),
         _address(work.client_samples, INT, n, m),
         _address(work.index, INT, n, s, b),
         _address(work.sizes, INT, n, s),
-        _address(work.start, FLOAT, n if starts > 1 else 1, d),
+        _address(work.start, FLOAT, n if has_own_starts else 1, d),
         _address(work.control, FLOAT, n, d),
         _address(work.free, FLOAT, d),
         _address(results.rows, FLOAT, n, d),
@@ -155,7 +159,10 @@ def train(layers: Layers, descent: Descent, work: KernelInput, results: Results)
         _address(total.numbers if total else None, DOUBLE, d),
         _address(total.norms if total else None, DOUBLE, n),
     )
-    task = ctypes.byref(_Task(n, s, b, depth, d, t, m, d if starts > 1 else 0, *arrays, descent))
+    start_stride = d if has_own_starts else 0
+    task = ctypes.byref(_Task(n, s, b, depth, d, t, m, start_stride, *arrays, descent))
+
+    # Called without scratch memory, the kernel only returns how much it needs.
     memory = scratch(kernels.train(task, None))
     if reason := kernels.train(task, ctypes.c_void_p(memory.ctypes.data)):
         raise ValueError(REASONS[reason])

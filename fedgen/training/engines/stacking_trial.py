@@ -76,13 +76,18 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     counts as an attribute.
     """
     expected = None if is_debugging() else _losses(model, model.fresh(), x, y)  # first, to hold one copy at a time
-    module, is_checked = model.fresh(), model.policy.is_checked
-    start, statistics = f"model.name {type(module).__name__}", measured_by(module)
+    module = model.fresh()
+    is_checked = model.policy.is_checked
+    start = f"model.name {type(module).__name__}"
+    statistics = measured_by(module)
     constants = [name for name, _ in module.named_buffers() if name not in statistics]
     if expected is None:  # without a trial, any of them may change
         return [name for name in untrained_of(module) if name not in statistics] if is_checked else constants, "*"
+
+    # 1. Record the buffers, attributes and frozen parameters. Then make the same training passes with this module.
     before = {name: module.get_buffer(name).clone() for name in constants}
-    memory, frozen = memory_of(module), FrozenChecksums(module)
+    memory = memory_of(module)
+    frozen = FrozenChecksums(module)
     if not torch.allclose(_losses(model, module, x, y), expected, equal_nan=True):
         raise SettingError(
             f"{start}: two modules from the same seed compute different outputs, so that no result could be repeated; "
@@ -91,9 +96,13 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     if not is_checked:
         client_buffers = [name for name in constants if not _same(module.get_buffer(name), before[name])]
         return client_buffers, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
+
+    # 2. A module that counts its passes may change a tensor only now and then, so it gets more of them.
     if _may_change_later(module, before, memory, frozen):
         with suppress_unless_bug():  # training reports a module that fails
             _losses(model, module, x[:2], y[:2], COUNTED_PASSES)
+
+    # 3. A buffer that is saved with the model must keep its size.
     for name in sorted(before.keys() - unsaved_buffers(module)):
         if (buffer := module.get_buffer(name)).numel() != before[name].numel():
             raise SettingError(
@@ -101,11 +110,15 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
                 f"{[*buffer.shape]}; call the module once in training mode before you pass or return it, or register "
                 "the buffer with persistent=False"
             )
+
+    # 4. Evaluation may change buffers too. One that was resized cannot be stored, so it counts as an attribute.
     with suppress_unless_bug(), isolated_rng(), torch.no_grad():  # a module may work in one mode only
         model.run(module.eval(), x, y)
     resized = [name for name in constants if module.get_buffer(name).numel() != before[name].numel()]
     changed = [name for name in constants if name not in resized and not _same(module.get_buffer(name), before[name])]
-    return [*frozen.changed(), *changed], next(iter(resized), first_changed_attribute(memory, memory_of(module)))
+    changing_tensors = [*frozen.changed(), *changed]
+    changed_attribute = first_changed_attribute(memory, memory_of(module))
+    return changing_tensors, resized[0] if resized else changed_attribute
 
 
 def _may_change_later(module: nn.Module, before: Tensors, memory: dict[str, object], frozen: FrozenChecksums) -> bool:
@@ -229,15 +242,19 @@ def lockstep_fails(
     """Describe why an engine's gradients on padded batches differ from autograd's in this turn, or return ""."""
     real = x[:2]
     count = len(real)
+
+    # 1. The reference is autograd's gradient on the real samples alone. The last row of `drawn` is for the padding.
     row = model.row_of(model.module)[None].requires_grad_()
     with isolated_rng():
         seed_rng(0)
         drawn = _fixed_draws(objective, count + 1, x.device)
         call = partial(model.forward, model.layout.view(row[0]))
-        (whole,) = torch.autograd.grad(
-            objective.losses(call, real, model.copy_if_needed(y[:2]), drawn[:count]).mean(), row
-        )
+        loss = objective.losses(call, real, model.copy_if_needed(y[:2]), drawn[:count]).mean()
+        (whole,) = torch.autograd.grad(loss, row)
         expected = whole[:, objective.columns]
+
+    # 2. The engine gets two clients with the same weights and samples, and one more sample as padding. It must
+    # ignore both zeros and a real sample there, whether or not it is told that the weights are `common`.
     rows = row.detach().expand(2, -1).contiguous()
     gradients = expected.new_empty(2, expected.shape[1])
     for padding in (torch.zeros_like(x[:1]), x[-1:]):
@@ -245,7 +262,7 @@ def lockstep_fails(
             sizes = np.array([count, count])
             step = LockstepStep(
                 rows=rows,
-                gradients=gradients.fill_(torch.nan),
+                gradients=gradients.fill_(torch.nan),  # so that a value that the engine does not write fails
                 x=torch.cat([real, padding]).expand(2, count + 1, *x.shape[1:]).contiguous(),
                 y=torch.cat([y[:2], y[-1:]]).expand(2, count + 1, *y.shape[1:]).contiguous(),
                 sizes=sizes,
