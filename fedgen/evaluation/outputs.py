@@ -59,26 +59,34 @@ def find_outputs(
     "one logit per sample, that of class '1'"
     """
     is_bounded = seems_bounded(outputs) if is_bounded is None else is_bounded
-    shape, target = outputs.shape[1:], y.shape[1:]
+    shape, target = outputs.shape[1:], y.shape[1:]  # of one sample
+
+    # 1. Describe the targets. A single output per target can only score two classes; 255 marks an unscored pixel.
     is_integer = bool((y == y.long()).all())
     is_binary = is_integer and bool(((y == 0) | (y == 1)).all())
     one_each = shape.numel() == target.numel()
     classes = 2 if one_each or not shape else shape[0]
-    is_scored = is_integer and (not one_each or bool(((y <= 1) | (y == 255)).all()))
+    may_be_classes = is_integer and (not one_each or bool(((y <= 1) | (y == 255)).all()))
+    may_be_tokens = is_integer and len(shape) == 2 and shape[:1] == target and not one_each
+
+    # 2. Count the classes, labels, tokens or numbers under each kind, in order of preference. 0 rules a kind out.
     candidates: dict[TargetKind, int] = {
-        "classes": classes if is_scored and target.numel() == 1 else 0,
+        "classes": classes if may_be_classes and target.numel() == 1 else 0,
         "labels": target.numel() if is_binary and len(squeezed(target)) <= 1 else 0,
-        "tokens": shape[-1] if is_integer and len(shape) == 2 and shape[:1] == target and not one_each else 0,
-        "masks": classes if is_scored and target.numel() > 1 else 0,
+        "tokens": shape[-1] if may_be_tokens else 0,
+        "masks": classes if may_be_classes and target.numel() > 1 else 0,
         "numbers": target.numel() if one_each else 0,
     }
+
+    # 3. Take the first kind that fits the shapes. Only then can the values tell the scale of the outputs.
     for kind, count in candidates.items():
         if not count or kind not in kinds or outputs.shape[:1] != y.shape[:1]:
             continue
-        targets = Targets(kind, count, () if kind == "numbers" else tuple(map(str, range(count))))
+        names = () if kind == "numbers" else tuple(map(str, range(count)))
+        targets = Targets(kind, count, names)
         if form := form_of(targets, shape, target):
-            found = scale or scale_by_values(form, outputs) or ("probabilities" if is_bounded else "logits")
-            return form_of(targets, shape, target, found) or form
+            found_scale = scale or scale_by_values(form, outputs) or ("probabilities" if is_bounded else "logits")
+            return form_of(targets, shape, target, found_scale) or form
     raise SettingError(
         f"outputs {list(outputs.shape)} and targets {str(y.dtype).removeprefix('torch.')}{list(y.shape)} are not "
         f"scores and targets of {' or '.join(kinds)}"

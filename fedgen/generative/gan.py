@@ -119,32 +119,50 @@ class Gan(nn.Module):
         real and for the generated sample, and one for a gradient penalty.
         """
         normals, of_real, of_fake = self.split_draws(drawn)
-        objective = self.design.objective
         latent = self.design.form.latent
-        z, other = normals[:, :latent], normals[:, latent:]
-        if turn == "generator" and isinstance(self.generator, GaussianGenerator):
-            raw = self.generator.refine(start := self.generator.start(z, y), y)
-            fake = self.design.form.to_range(self.generator, raw)
-            penalty: Tensor | float = self.generator.penalty(start, raw, fake.detach())
-        else:
-            fake, penalty = self.generate(z, y), 0.0
+        z, other_z = normals[:, :latent], normals[:, latent:]
         if turn == "generator":
-            losses = objective.generator_losses(self.head, self.judge(self.augment(fake, of_fake), y), y) + penalty
-            if not self.design.diversity:
-                return losses
-            return losses + self.design.diversity * closeness(z - other, fake - self.generate(other, y))
+            return self._generator_losses(z, other_z, y, of_fake)
+
         assert turn == "discriminator", turn
-        batches = [self.augment(x, of_real), self.augment(fake.detach(), of_fake)]
-        if self.design.separate:
-            real, fakes = (self.judge(batch, y) for batch in batches)
+        fake = self.generate(z, y).detach()
+        real_batch = self.augment(x, of_real)
+        fake_batch = self.augment(fake, of_fake)
+        return self._discriminator_losses(real_batch, fake_batch, y, mixing=drawn[:, -1])
+
+    def _generator_losses(self, z: Tensor, other_z: Tensor, y: Tensor, of_fake: Tensor) -> Tensor:
+        """Return the generator's losses [b]. The latent vectors `other_z` serve only the mode-seeking loss."""
+        penalty: Tensor | float = 0.0
+        if isinstance(self.generator, GaussianGenerator):  # its penalty needs the samples before and after refinement
+            start = self.generator.start(z, y)
+            refined = self.generator.refine(start, y)
+            fake = self.design.form.to_range(self.generator, refined)
+            penalty = self.generator.penalty(start, refined, fake.detach())
         else:
-            halves = (each.chunk(2) for each in self.judge(torch.cat(batches)))
-            real, fakes = (Judged(*parts) for parts in zip(*halves, strict=True))
-        losses = objective.discriminator_losses(self.head, real, fakes, y)
+            fake = self.generate(z, y)
+
+        judged = self.judge(self.augment(fake, of_fake), y)
+        losses = self.design.objective.generator_losses(self.head, judged, y) + penalty
+        if not self.design.diversity:
+            return losses
+        return losses + self.design.diversity * closeness(z - other_z, fake - self.generate(other_z, y))
+
+    def _discriminator_losses(self, real_batch: Tensor, fake_batch: Tensor, y: Tensor, mixing: Tensor) -> Tensor:
+        """Return the discriminator's losses [b]. A gradient penalty interpolates the two batches by mixing[b]."""
+        objective = self.design.objective
+        if self.design.separate:
+            real = self.judge(real_batch, y)
+            fake = self.judge(fake_batch, y)
+        else:  # one pass serves both batches
+            both = self.judge(torch.cat([real_batch, fake_batch]))
+            halves = (output.chunk(2) for output in both)
+            real, fake = (Judged(*outputs) for outputs in zip(*halves, strict=True))
+
+        losses = objective.discriminator_losses(self.head, real, fake, y)
         if not isinstance(objective, HasGradientPenalty):
             return losses
         return losses + objective.gradient_penalty(
-            lambda mixed: self.judge(mixed, y).realness, batches[0], batches[1], drawn[:, -1]
+            lambda mixed: self.judge(mixed, y).realness, real_batch, fake_batch, mixing
         )
 
     def split_draws(self, drawn: Tensor) -> tuple[Tensor, Tensor, Tensor]:

@@ -51,6 +51,7 @@ class AugmentationEffects:
 
 def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: int) -> AugmentationEffects:
     """Measure the changes from each client's samples and domains, holding one client at a time."""
+    # 1. Summarise each client, before and after augmentation. Its real samples come first.
     counts, means, squares, shown = [], [], [], []
     holders: dict[int, Statistics] = {}
     for number, (client, domain) in enumerate(clients):
@@ -61,22 +62,30 @@ def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: i
         squares.append(real.square().sum())
         if number < DRAWN_CLIENTS:
             shown.append(_some(client))
+        # Covariances are compared between domains, or between the first clients if the data have no domains.
         if domain is not None or number < DRAWN_CLIENTS:
             holder = torch.full((client.real,), number) if domain is None else domain
             _gather(holders, holder, real, client.y[: client.real], classes)
-    counts_of, mean = torch.stack(counts, 1), torch.stack(means, 1)
-    sizes = counts_of[0].sum(1).double()
-    centre = (sizes @ mean[0]) / sizes.sum()
-    spread = (torch.stack(squares).sum() / sizes.sum() - centre.square().sum()).clamp_min(1e-300).sqrt()
-    shares = counts_of / counts_of.sum(2, keepdim=True).clamp_min(1)
-    pooled = counts_of[0].sum(0) / sizes.sum()
+    class_counts = torch.stack(counts, 1)  # [2, N, C]
+    client_means = torch.stack(means, 1)  # [2, N, d]
+
+    # 2. The reference for both states is the pool of all real samples.
+    sizes = class_counts[0].sum(1).double()
+    pooled_mean = (sizes @ client_means[0]) / sizes.sum()
+    pooled_variance = torch.stack(squares).sum() / sizes.sum() - pooled_mean.square().sum()
+    spread = pooled_variance.clamp_min(1e-300).sqrt()
+    shares = class_counts / class_counts.sum(2, keepdim=True).clamp_min(1)
+    pooled_shares = class_counts[0].sum(0) / sizes.sum()
+
+    # 3. Join the samples for the plot, and compare the holders' principal axes.
     points, labels, generated = (torch.cat(parts) for parts in zip(*shown, strict=True))
     statistics = [holders.get(holder) for holder in range(max(holders) + 1)]
     alike, same, different = _compare_axes([*on_all_cores(_principal_axes, statistics)])
+
     return AugmentationEffects(
-        counts=counts_of,
-        label_distance=(shares - pooled).abs().sum(2) / 2,
-        embedding_distance=(mean - centre).norm(dim=2) / spread,
+        counts=class_counts,
+        label_distance=(shares - pooled_shares).abs().sum(2) / 2,
+        embedding_distance=(client_means - pooled_mean).norm(dim=2) / spread,
         similarity=alike,
         same=same,
         different=different,

@@ -86,6 +86,8 @@ def audit_statistics(
     """Attack means[C, d] and axes[C, r, d], to tell the labelled samples `members` from `others`."""
     if not (means.isfinite().all() and axes.isfinite().all()):
         return _untested("they are not finite")
+
+    # 1. Score equally many members and non-members. The fixed seed makes the audit repeatable.
     with isolated_rng():
         seed_rng(0)
         x, y = _distinct(*members)
@@ -95,12 +97,19 @@ def audit_statistics(
         scores = _scores_by_class(means, axes, x, y, other_x, other_y)
     if not scores:
         return _untested("the attack needs test samples outside the span of their class's axes, and no class has any")
-    inside, outside = torch.cat([*scores.values()], 1).double().numpy()
-    auc, caught = estimate_auc(inside, outside), true_positive_rate(inside, outside)
-    found = f"membership inference on {len(inside):,} training and as many test samples has an AUC of {auc.value:.2f}"
+
+    # 2. Measure how well the scores tell the two groups apart, over all classes.
+    member_scores, other_scores = torch.cat([*scores.values()], 1).double().numpy()
+    auc = estimate_auc(member_scores, other_scores)
+    caught = true_positive_rate(member_scores, other_scores)
+    count = len(member_scores)
+    found = f"membership inference on {count:,} training and as many test samples has an AUC of {auc.value:.2f}"
     found += f" ± {auc.margin:.2f} (guessing: 0.50)"
     if caught is not None:
         found += f", and finds {100 * caught.share:.0f} % of the training samples at 1 % false positives"
+
+    # 3. A significant leak fails, even in a single class. Finding none counts only if the attack could have found one,
+    # so every reason to doubt that makes the verdict "untested".
     exposed = [label for label, pairs in scores.items() if _sigmas(pairs) > CLASS_SIGMAS]
     untried = [label for label in y.unique().tolist() if label not in scores or len(scores[label].T) < FEWEST_PER_CLASS]
     if auc.value - auc.margin > 0.5 or (caught is not None and caught.sure):

@@ -28,11 +28,12 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
     A call of any method `get` is yielded as one of `dict.get`.
     """
     stack: list[Load] = []  # the known top of the real stack
-    keywords: tuple[str, ...] = ()
+    keywords: tuple[str, ...] = ()  # the names of the next call's last arguments
     for instruction in dis.get_instructions(code):
         operation, argument, offset = instruction.opname, instruction.argval, instruction.offset
-        if instruction.is_jump_target:
+        if instruction.is_jump_target:  # another path may arrive here with other values
             stack.clear()
+
         if operation == "LOAD_GLOBAL":
             stack.append(Load(offset, argument, namespace.get(argument)))
         elif operation in LOADS:
@@ -46,11 +47,15 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
         elif operation in ("CALL", "CALL_KW"):
             if operation == "CALL_KW" and stack:  # from Python 3.13 on
                 keywords = stack.pop().name  # type: ignore[assignment]
-            called, stack = stack[-argument - 1 :], [*stack[: -argument - 1], Load()]
-            if len(called) > argument and callable(called[0].value):
+            # The call replaces the function and its arguments by a result that is unknown.
+            argument_count = argument
+            called = stack[-argument_count - 1 :]
+            stack = [*stack[: -argument_count - 1], Load()]
+            is_function_known = len(called) > argument_count and callable(called[0].value)
+            if is_function_known:
                 yield _call_of(called[0].value, called[1:], keywords)
             keywords = ()
-        elif operation not in WITHOUT_VALUES:
+        elif operation not in WITHOUT_VALUES:  # its effect on the stack is not modelled
             stack.clear()
 
 
