@@ -116,8 +116,8 @@ class JoinedRun:
             compute = partial(self._train_round, entry, request, self._state(token), oldest)
             return replace(entry, spent=gate.spent_on(request)), compute
 
-        # 3. Noisy answers are kept back to the server's oldest checkpoint, as computing one again after a resume would
-        # spend privacy again. An input to secure aggregation leaves the site only with its masks.
+        # 3. All noisy answers since the server's oldest checkpoint stay stored, as computing one again after a resume
+        # would cost privacy. An input to secure aggregation leaves the site only with its masks.
         computed = self._release_once(entry, prepare_entry, oldest if gate.noisy else round)
         if NUMBERS in computed.kept:
             return self._sums.mask_input(round, computed.answer, computed.kept[NUMBERS], details)

@@ -149,7 +149,7 @@ def check_formulas(table: CellTable, schema: Schema, x: Array, path: Path) -> No
         mismatched = error > 1.01 * step
         if mismatched.any():
             row = int(mismatched.argmax())
-            # Errors within half of the last written digit mean that the file has fewer decimals than the schema.
+            # Errors within half of the last written digit suggest that the cells were only rounded.
             digits = max(map(decimals, filter(number, {*cells})))
             rounded = column.kind == "number" and not (error > 0.51 * 10.0**-digits).any()
             remedy = f"as its cells are rounded, add decimals = {digits} there" if rounded else "correct one of them"

@@ -227,9 +227,8 @@ class Counting:
                 columns.append(Intervals.begin(grid.begin(parts)))
                 continue
 
-            # Where the rows may fill only a part of the grid, empty ends are cut off: those of an unknown range at
-            # once, and those of a declared one after the last exchange, but not if sparse counts may have omitted their
-            # rows.
+            # The empty ends of a wide grid are cut off. An unknown range loses them at once. A declared one loses them
+            # after the last exchange, unless the counts are sparse and may have omitted their rows.
             within = grid.within and (grid.open or not (left or self.sparse))
             has_missing = grid.column.gaps and not grid.named
             counted = intervals.counted(new_counts, noise, within, apart=grid.open, has_missing=has_missing)
