@@ -70,6 +70,12 @@ def is_read_only(path: Path) -> bool:
     return not home.stat().st_mode & 0o222
 
 
+def make_folder(folder: Path) -> None:
+    """Create a folder with its parents. `mkdir` alone may report an outage as "File exists"."""
+    if not is_folder(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+
+
 def sync(path: Path) -> None:
     """Wait until a file or folder is on disk."""
     descriptor = os.open(path, os.O_RDONLY)
@@ -90,7 +96,7 @@ def atomic_path(path: Path, synced: bool = False) -> Iterator[Path]:
     """
     scratch = path.with_name(f"{path.name}.{uuid4().hex[:8]}.tmp")  # processes on two hosts may have the same id
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         yield scratch
         if synced:
             sync(scratch)

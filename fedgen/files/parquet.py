@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import raise_if_outage, with_retries
 
 SUFFIXES = (".parquet", ".pq")
 
@@ -26,7 +27,7 @@ def read_parquet(path: Path) -> tuple[Mapping[str, list[str]], frozenset[str], f
     """Return the text cells by column, the index columns of pandas, and the columns of non-integer numbers."""
     parquet = _library(path)
     with _naming_errors(path):
-        arrow = parquet.read_table(path)
+        arrow = with_retries(lambda: parquet.read_table(path))
         columns = _columns(arrow)
         indices = (arrow.schema.pandas_metadata or {}).get("index_columns", [])
     if not any(columns.values()):
@@ -39,7 +40,7 @@ def parquet_blocks(path: Path, rows: int) -> Iterator[tuple[Mapping[str, list[st
     """Yield the text cells by column and the columns of non-integer numbers, `rows` rows at a time."""
     parquet = _library(path)
     with _naming_errors(path):
-        file = parquet.ParquetFile(path)
+        file = with_retries(lambda: parquet.ParquetFile(path))
         if not file.metadata.num_rows:
             raise SettingError(f"{path} has no rows; expected one per sample")
         for batch in file.iter_batches(rows):
@@ -50,7 +51,7 @@ def parquet_records(path: Path) -> list[dict[str, Any]]:
     """Return the rows as {column: value}, with nested values unchanged."""
     parquet = _library(path)
     with _naming_errors(path):
-        return list(parquet.read_table(path).to_pylist())
+        return list(with_retries(lambda: parquet.read_table(path)).to_pylist())
 
 
 def _library(path: Path) -> Any:
@@ -69,6 +70,7 @@ def _naming_errors(path: Path) -> Iterator[None]:
     except SettingError:
         raise
     except Exception as error:  # of Arrow's own kinds
+        raise_if_outage(path, error)
         raise SettingError(f"{path} cannot be read as Parquet ({type(error).__name__}: {error})") from error
 
 

@@ -20,6 +20,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.files.delimited import LINE
 from fedgen.files.packed_rows import Row
 from fedgen.files.progress import EVERY, report_reading
+from fedgen.files.shared.outages import raise_if_outage
 from fedgen.files.text import MOST_BYTES
 
 WITH_SHEET = re.compile(r"(.+\.xls[xm])(?:#(.+))?", re.IGNORECASE)
@@ -107,6 +108,7 @@ def _open_workbook(file: Path) -> Iterator[Any]:
             f"{file} is not a readable Excel workbook; save it as .xlsx again, without a password, or as CSV"
         ) from error
     except Exception as error:  # of openpyxl's own kinds
+        raise_if_outage(file, error)
         raise SettingError(f"{file} cannot be read ({type(error).__name__}: {error}); save it as CSV") from error
 
 

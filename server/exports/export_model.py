@@ -34,6 +34,7 @@ from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.models.hub.pretrained import text_generator
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
@@ -344,6 +345,7 @@ def final_metrics(result: Result, best: bool) -> dict[str, Json]:
     return {name: value for name, value in metrics.items() if value is not None}
 
 
+@unavailable_as_setting_error()
 def predict(
     run: str | Path | Result,
     data: Any,

@@ -11,6 +11,7 @@ from typing import Any
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.evaluation.units import Units
+from fedgen.files.shared.outages import exists, unavailable_as_setting_error
 from fedgen.server.drawing.canvas import COLOURS, inline
 from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
@@ -138,14 +139,15 @@ def curves_of(name: str | None, points: Mapping[str, Points]) -> str:
 class FolderReader(RunReader):
     """Reads results from run folders, and imports the drawing modules lazily."""
 
+    @unavailable_as_setting_error()
     def result(self, folder: Path) -> Result:
-        if not (folder / RESOLVED).exists():
-            study = (folder / STUDY).exists()
+        if not exists(folder / RESOLVED):
+            study = exists(folder / STUDY)
             instead = "a study: open it with Study.open" if study else "no run; `fedgen runs` lists those of a folder"
             raise SettingError(f"{folder} holds {instead}")
         run = StoredRun(folder, strict=True)
         records = run.records
-        ended = run.result if (folder / RESULT).exists() else _so_far(folder, records)
+        ended = run.result if exists(folder / RESULT) else _so_far(folder, records)
         try:
             metrics = final_metrics(records)
             if records and not records[-1].evaluated:  # only the result has the evaluation after an interruption
@@ -174,6 +176,7 @@ class FolderReader(RunReader):
         except (KeyError, TypeError, ValueError) as error:
             raise SettingError(f"{folder / RESULT} is damaged ({type(error).__name__}: {error})") from error
 
+    @unavailable_as_setting_error()
     def pictures(self, folder: Path) -> Mapping[str, bytes]:
         from fedgen.server.drawing.chart import as_png
         from fedgen.server.report.figures import draw

@@ -8,6 +8,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.notes.order_notes import RETURNED_ORDERS
 from fedgen.federation.samples import load_dataset
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.project.snapshot import snapshot_for
@@ -19,6 +20,7 @@ from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.settings.experiment import Experiment
 
 
+@unavailable_as_setting_error()
 def load_data(experiment: Experiment) -> Dataset:
     """Load the data set of an experiment, before it is divided among the clients.
 
@@ -43,6 +45,7 @@ def load_data(experiment: Experiment) -> Dataset:
     return in_file_order
 
 
+@unavailable_as_setting_error()
 @restoring_torch_settings()
 def check(experiment: Experiment) -> None:
     """Build the data, model and components of an experiment as a run does, without training or writing a run folder.

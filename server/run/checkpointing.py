@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
@@ -11,6 +12,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.remote_tensors import move_tensor
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.files.shared.outages import reading
 from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import HOST
 from fedgen.server.formatting import format_count
@@ -99,7 +101,9 @@ class Recovery:
 
     def _truncate_logs(self, offsets: dict[str, int]) -> None:
         has_checkpoint = any(offsets.values())
-        truncate(self.folder, offsets_with_ending(self.folder, offsets) if has_checkpoint else offsets)
+        if has_checkpoint:
+            offsets = reading(self.folder, partial(offsets_with_ending, self.folder, offsets))
+        truncate(self.folder, offsets)
 
     def _next_round(self, loaded: checkpoint.Loaded | None) -> int:
         return -self.federation.method.setup_rounds if loaded is None else loaded[0].round

@@ -10,6 +10,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import check_new
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_participants
@@ -33,6 +34,7 @@ class Replayed:
     confirmed: bool
 
 
+@unavailable_as_setting_error()
 @restoring_torch_settings()
 @also_without_gpu
 def replay(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.server.formatting import clip_text, format_count
 from fedgen.server.report.card import FolderReader
 from fedgen.tracking.predictions import Predictions
@@ -21,11 +22,13 @@ if TYPE_CHECKING:
 class ResultReader(FolderReader):
     """The reader behind `Result.predict` and `Result.model`. It imports torch and loads the model lazily."""
 
+    @unavailable_as_setting_error()
     def predictions(self, folder: Path, data: Any, client: str | int | None, best: bool, skip: bool) -> Predictions:
         from fedgen.server.run.trained.trained_model import trained_model
 
         return trained_model(folder, client, best, packed=True).predict(data, skip)
 
+    @unavailable_as_setting_error()
     def module(self, folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
         from fedgen.server.run.trained.trained_module import trained_module
 

@@ -17,10 +17,10 @@ from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.defaults.auto_rule import describe_auto
-from fedgen.files.atomic import Unwritable, write_json, write_text
+from fedgen.files.atomic import Unwritable, write_json, write_text, writing
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import exists
+from fedgen.files.shared.outages import exists, unavailable_as_setting_error
 from fedgen.files.shared.ownership import TakenOver, signature_in, signer
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import restoring_torch_settings
@@ -86,6 +86,7 @@ def _run_context() -> Iterator[None]:
         signals.ending_at_once(),  # treats SIGTERM like Ctrl-C
         stop_on_quit(KeyboardInterrupt),  # and also quitting the debugger
         showing_user_frames(),  # adds the user's frames to an error
+        unavailable_as_setting_error(),
     ):
         yield
 
@@ -446,7 +447,8 @@ def _withdraw_result(folder: Path) -> None:
     if StoredRun(folder).has_finished:
         run_folder.set_result_aside(folder)
     else:
-        (folder / file_names.RESULT).unlink(missing_ok=True)
+        with writing(folder / file_names.RESULT):
+            (folder / file_names.RESULT).unlink(missing_ok=True)
 
 
 def _restore_missing_files(runner: Runner) -> None:

@@ -18,6 +18,7 @@ from fedgen.contracts.table import Where
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
 from fedgen.files.atomic import check_new, write_files
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.files.table_file import LIBRARIES as TABLES
 from fedgen.files.table_file import check_library
 from fedgen.generative.gan import is_image, pixels_of, range_of
@@ -158,6 +159,7 @@ def label_rows(samples: GeneratedSamples, generator: TrainedGenerator) -> list[P
     return rows
 
 
+@unavailable_as_setting_error()
 @also_without_gpu
 def sample(
     run: str | Path | Result,

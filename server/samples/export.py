@@ -15,6 +15,7 @@ from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.generative.custom_networks import MODULES
 from fedgen.generative.labels import normalise_distribution
 from fedgen.generative.sampling import Generators, Sampler
@@ -160,6 +161,7 @@ NOTICE_OF_NOISE = (
 )
 
 
+@unavailable_as_setting_error()
 @with_given_modules
 @also_without_gpu
 def export(

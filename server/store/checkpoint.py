@@ -23,7 +23,7 @@ from fedgen.clients.gossip.merge_records import Memories
 from fedgen.clients.remote_tensors import Remote, move_tensor
 from fedgen.clients.sharded_tables import Sharded
 from fedgen.errors import FedgenError, SettingError
-from fedgen.files.atomic import writing
+from fedgen.files.atomic import make_folder, writing
 from fedgen.files.shared.outages import list_folder, reading, with_retries
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors, canonical
@@ -206,7 +206,7 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
     """Write a checkpoint and keep only the newest `keep`. Those of later rounds are damaged, and dropped too."""
     home = folder / CHECKPOINTS
     with writing(home):
-        with_retries(partial(home.mkdir, exist_ok=True))
+        with_retries(partial(make_folder, home))
 
     def metadata(checksum: str) -> dict[str, str]:
         devices = {"on_host": run_state.on_host} if run_state.on_host else {}

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from fedgen.custom.analysis.variable_hashes import is_user_module
 from fedgen.custom.origin import is_user_code, notebook
+from fedgen.files.shared.outages import read_bytes
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import MAIN_MODULE, PATCHED
 from fedgen.server.store.module_source import dotted_name, imported_names
@@ -41,7 +42,7 @@ def patched_values(modules: Iterable[str]) -> dict[str, object]:
     texts = own_sources.main_texts() if script_file() or notebook() else []
     imported = [name for text in texts for name in own_sources.imports_in(text, package="")]
     files = own_sources.modules_of([*modules, *imported]).values()
-    sources = [*texts, *(file.read_bytes() for file in files if file.suffix == ".py")]
+    sources = [*texts, *(read_bytes(file) for file in files if file.suffix == ".py")]
     cells = "\n".join(texts)  # a cell may use what an earlier one has imported
     values = {}
     for target in sorted({target for source in (cells, *sources) for target in _assigned_attributes(source)}):

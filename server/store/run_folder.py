@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 
 from fedgen.custom.objects import REFERENCE
 from fedgen.errors import SettingError
-from fedgen.files.atomic import NEEDED_OPERATIONS, UNSUPPORTED, writing
+from fedgen.files.atomic import NEEDED_OPERATIONS, UNSUPPORTED, make_folder, writing
 from fedgen.files.local_path import local_path
 from fedgen.files.shared.outages import OUTAGE_ADVICE, exists, is_file, is_passing, read_utf8, with_retries
 from fedgen.files.shared.ownership import LOCK, OWNER, Claim, bound_by, check_owner, release
@@ -126,7 +126,7 @@ def make(folder: Path, named: bool) -> Path:
     new = folder
     number = 2
     try:
-        folder.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(folder.parent)
         while True:
             try:
                 new.mkdir(exist_ok=named)
@@ -153,7 +153,7 @@ def lock_folder(folder: Path) -> Iterator[Callable[[], None]]:
     """
     with ExitStack() as at_end:
         with writing(folder / LOCK):
-            file = (folder / LOCK).open("ab+", buffering=0)
+            file = with_retries(lambda: (folder / LOCK).open("ab+", buffering=0))
         at_end.callback(_ignoring_errors, file.close)
         _lock(file, folder)
 
@@ -165,7 +165,7 @@ def lock_folder(folder: Path) -> Iterator[Callable[[], None]]:
             at_end.callback(release, claim)
             at_end.enter_context(bound_by([claim]))
             with writing(folder / LOCK):
-                _record_ray_home(file)
+                with_retries(lambda: _record_ray_home(file))
             at_end.callback(_ignoring_errors, lambda: file.truncate(0))
 
         yield take_over

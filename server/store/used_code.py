@@ -25,6 +25,7 @@ from symtable import symtable
 
 from fedgen.clients.project.imports import import_folder_of
 from fedgen.custom.analysis.reachable_code import modules_with_computable_names
+from fedgen.files.shared.outages import read_bytes
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import EFFECTS, MAIN_MODULE, NAMES, StatementHashes
 from fedgen.server.store.library_patches import script_file
@@ -113,7 +114,7 @@ class UsedCode:
         file = self._file_of(module)
         assert file is not None
         package = module if file.name == "__init__.py" else module.rpartition(".")[0]
-        return read_source((file.read_bytes(),), package)
+        return read_source((read_bytes(file),), package)
 
     def _import(self, dotted: str) -> None:
         """Add the effects of the user's modules among "a", "a.b" and "a.b.c", and of those that they import."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.cached_property import lazy_property
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import exists, unavailable_as_setting_error
 from fedgen.server.compare.cost_to_target import with_cost_columns
 from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.last_evaluations import with_means_of_last
@@ -62,6 +63,7 @@ class Study:
     index: Index
 
     @classmethod
+    @unavailable_as_setting_error()
     def open(cls, folder: str | Path) -> Study:
         """Open a stored study.
 
@@ -75,9 +77,9 @@ class Study:
             SettingError: The folder holds no study.
         """
         folder = Path(folder)
-        if (folder / STUDY).exists():
+        if exists(folder / STUDY):
             return cls(Index.read(folder))
-        if (folder / RESOLVED).exists():
+        if exists(folder / RESOLVED):
             raise SettingError(f"{folder} holds one run: open it with Result.open")
         raise SettingError(f"{folder} holds no study; `fedgen runs` lists those of a folder")
 
@@ -92,6 +94,7 @@ class Study:
         return self.folder / PAGE
 
     @lazy_property
+    @unavailable_as_setting_error()
     def _all_runs(self) -> tuple[Run, ...]:
         """Like all private members, this has accuracies as fractions, which the code that shows them expects."""
         return tuple(read_runs([self.folder])) if self.index.runs else ()

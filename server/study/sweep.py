@@ -17,6 +17,8 @@ from fedgen import registry
 from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
+from fedgen.files.atomic import make_folder
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.machine.ray_task import passing_on_task_resources
 from fedgen.server.pools.local.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt
@@ -140,7 +142,8 @@ def sweep(
             tables = written_tables(experiment, fallback=tables)
         if sweep_keys:
             tables["sweep"] = {**tables.get("sweep", {}), **sweep_keys}
-        study = run_sweep(tables, source, out, options, view)
+        with unavailable_as_setting_error():
+            study = run_sweep(tables, source, out, options, view)
         view.end(f"{study.state}, see {study.page}")
     return study
 
@@ -198,7 +201,7 @@ def run_sweep(
     writes_report_at_end = "report" not in tables.get("tracking", {})  # otherwise each run follows tracking.report
     identities = comparison.identities(superseded)
     runner = StudyRunner(index, plan.runs, identities, options, view, interrupt, writes_report_at_end)
-    folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     with run_folder.lock_folder(folder) as take_over, signals.stop_on_signal(interrupt, view.note):
         check_index_unchanged(folder, plan.stored_index_bytes)
         take_over()

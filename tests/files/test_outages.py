@@ -4,13 +4,15 @@ import errno
 import glob
 import os
 import sqlite3
-from unittest.mock import Mock, patch
+from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 
+from fedgen.data.vision.image_decoding import open_image, size_of
 from fedgen.files.atomic import Unwritable, sync, write_text
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.folders import expand_pattern, files_below
+from fedgen.files.parquet import parquet_records, read_parquet
 from fedgen.files.shared import outages
 from fedgen.files.shared.outages import Unavailable, exists, list_folder, with_retries, without_pauses_when
 
@@ -90,3 +92,26 @@ def test_a_cache_that_cannot_be_locked_is_waited_for_once(tmp_path):
         cache.keep(b"a", b"1")
         assert [cache.get(b"a"), cache.get(b"b")] == [None, None]
     assert connect.call_count == 1
+
+
+def check_retries(target, real, read):
+    """One error of the library's function changes nothing, and a lasting one is not taken for damage."""
+    expected = read()
+    with patch(target, wraps=real, side_effect=[failure(errno.EIO), DEFAULT]):
+        assert read() == expected
+    with patch(target, side_effect=failure(errno.EIO)), pytest.raises(Unavailable):
+        read()
+
+
+@pytest.mark.parametrize("read", [size_of, lambda file: open_image(file, 2).tobytes()])
+def test_an_image_is_read_again(no_pauses, tmp_path, read):
+    images = pytest.importorskip("PIL.Image")
+    images.new("RGB", (2, 3)).save(tmp_path / "a.png")
+    check_retries("PIL.Image.open", images.open, lambda: read(tmp_path / "a.png"))
+
+
+@pytest.mark.parametrize("read", [read_parquet, parquet_records])
+def test_a_parquet_file_is_read_again(no_pauses, tmp_path, read):
+    arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    parquet.write_table(arrow.table({"a": [1, 2]}), tmp_path / "a.parquet")
+    check_retries("pyarrow.parquet.read_table", parquet.read_table, lambda: read(tmp_path / "a.parquet"))

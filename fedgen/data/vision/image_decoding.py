@@ -30,6 +30,7 @@ from fedgen.data.intake import (
     row_numbers,
 )
 from fedgen.errors import SettingError
+from fedgen.files.shared.outages import raise_if_outage, unavailable, with_retries
 from fedgen.lazy_samples import samples_of
 from fedgen.parameters import Array
 
@@ -150,19 +151,28 @@ def visible(path: Path) -> list[Path]:
 
 def visible_names(path: Path, only_folders: bool = False) -> list[str]:
     """Return the names of `visible`. For many files they are much faster to make than paths."""
-    with os.scandir(path) as entries:
-        names = sorted(each.name for each in entries if not only_folders or each.is_dir())
-    return [name for name in names if not name.startswith(".") and name.lower() not in LITTER]
+
+    def list_names() -> list[str]:
+        with os.scandir(path) as entries:
+            return sorted(each.name for each in entries if not only_folders or each.is_dir())
+
+    return [name for name in with_retries(list_names) if not name.startswith(".") and name.lower() not in LITTER]
 
 
 def size_of(file: Path | str) -> tuple[int, int] | None:
     """Read height and width from a file's header, or return None if it is not an image."""
     import PIL.Image
 
-    try:
+    def read() -> tuple[int, int]:
         with PIL.Image.open(file) as image:
             return image.height, image.width
-    except Exception:  # of many kinds; `open_image` says what is wrong
+
+    try:
+        return with_retries(read)
+    except PermissionError as error:
+        raise unavailable(file, error) from error
+    except Exception as error:  # of many kinds; `open_image` says what is wrong
+        raise_if_outage(file, error)
         raise_if_bug()
         return None
 
@@ -170,11 +180,15 @@ def size_of(file: Path | str) -> tuple[int, int] | None:
 def open_image(file: Path | str, reading: int) -> Image:
     import PIL.Image
 
-    try:
+    def read() -> Image:
         with PIL.Image.open(file) as image:
             image.load()
             return as_seen(image, reading)
+
+    try:
+        return with_retries(read)
     except Exception as error:  # of many kinds, one for each format
+        raise_if_outage(file, error)
         raise SettingError(
             f"{file} cannot be read as an image ({type(error).__name__}: {error}); repair or remove it"
         ) from error

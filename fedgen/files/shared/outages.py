@@ -18,7 +18,7 @@ from time import monotonic, sleep
 from typing import TypeVar
 
 from fedgen.basics.context_variables import set_within
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, SettingError
 
 T = TypeVar("T")
 
@@ -45,12 +45,25 @@ class Unavailable(FedgenError):
     """A file cannot be read now. It may be intact, so this is no SettingError, whose handlers assume damage."""
 
 
+class UnavailableInput(Unavailable, SettingError):
+    """The form in which `Unavailable` leaves a public function, whose callers catch SettingError for such a file."""
+
+
 class WriteInterrupted(FedgenError):
     """An outage has interrupted the writing of a whole file, which can be written anew."""
 
 
 def is_passing(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in PASSING
+
+
+@contextmanager
+def unavailable_as_setting_error() -> Iterator[None]:
+    """Surround a public function with this, where no handler of fedgen can take the error for damage any more."""
+    try:
+        yield
+    except Unavailable as error:
+        raise UnavailableInput(str(error)) from error.__cause__
 
 
 @contextmanager
@@ -84,8 +97,18 @@ def reading(path: str | Path, read: Callable[[], T]) -> T:
     except OSError as error:
         if error.errno in NO_SUCH_FILE:
             raise
-        advice = "let this user read it" if isinstance(error, PermissionError) else OUTAGE_ADVICE
-        raise Unavailable(f"{path} cannot be read now ({error.strerror or error}); {advice}") from error
+        raise unavailable(path, error) from error
+
+
+def unavailable(path: str | Path, error: OSError) -> Unavailable:
+    advice = "let this user read it" if isinstance(error, PermissionError) else OUTAGE_ADVICE
+    return Unavailable(f"{path} cannot be read now ({error.strerror or error}); {advice}")
+
+
+def raise_if_outage(path: str | Path, error: Exception) -> None:
+    """Raise Unavailable if a library has met an outage. Its other errors, even an OSError, may mean damage."""
+    if isinstance(error, OSError) and is_passing(error):
+        raise unavailable(path, error) from error
 
 
 def read_bytes(path: Path) -> bytes:
@@ -133,6 +156,16 @@ def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
         return []
     paths = [folder / name for name in sorted(names) if fnmatchcase(name, first)]
     return [inner for path in paths for inner in list_folder(path, rest)] if rest else paths
+
+
+def folders_with(name: str, top: Path) -> list[Path]:
+    """Return the folders of a tree that have a file of this name, without those of other users. Raises Unavailable."""
+
+    def check(error: OSError) -> None:
+        if error.errno not in NO_SUCH_FILE and not isinstance(error, PermissionError):
+            raise error
+
+    return reading(top, lambda: [Path(folder) for folder, _, files in os.walk(top, onerror=check) if name in files])
 
 
 def if_permitted(search: Callable[[], T], default: T) -> T:

@@ -10,6 +10,7 @@ from types import ModuleType
 
 from fedgen.clients.project.imports import SnapshotLoader, has_other_code
 from fedgen.custom.origin import is_user_code
+from fedgen.files.shared.outages import with_retries
 
 
 def user_module_files() -> Iterator[tuple[str, Path]]:
@@ -32,7 +33,7 @@ def source_of(name: str, path: Path) -> bytes:
     spec = vars(module).get("__spec__") or module
     if isinstance(loader := vars(module).get("__loader__"), SnapshotLoader):
         return loader.source
-    current = path.read_bytes()
+    current = with_retries(path.read_bytes)
     first_spec, first = _FIRST_READ.get(name, (None, current))
     was_updated = first != current and has_other_code(module, first) and not has_other_code(module, current)
     if first_spec is not spec or was_updated:  # by importlib.reload, or in place by IPython's %autoreload

@@ -40,9 +40,8 @@ def _hash_tensors(module: nn.Module) -> str:
     tensors: dict[str, Tensor] = dict([*module.named_parameters(), *module.named_buffers()])
     for path, layer in module.named_modules():
         tensors |= {f"{path}.{name}": value for name, value in vars(layer).items() if isinstance(value, Tensor)}
-    return fingerprint({name: each.detach() for name, each in tensors.items() if not nn.parameter.is_lazy(each)})[0][
-        :16
-    ]
+    with_values = {name: each.detach() for name, each in tensors.items() if not nn.parameter.is_lazy(each)}
+    return fingerprint(with_values).stable[:16]
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import read_bytes
+from fedgen.files.shared.outages import read_bytes, unavailable_as_setting_error
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_test.criteria import ATTACK_FREE, NO_ATTACK
 from fedgen.server.compare.stress_test.paper import write_for_paper
@@ -56,6 +56,7 @@ from fedgen.server.study.stress_test.warm_start import read_tables_of_finished_r
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 
+@unavailable_as_setting_error()
 def stress(
     experiment: Experiment | str | Path,
     *,

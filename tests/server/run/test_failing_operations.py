@@ -19,6 +19,9 @@ from failing_files import Faults
 from studies import play_here
 
 import fedgen
+from fedgen.files.shared.outages import Unavailable
+from fedgen.server.cli import main
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.store.logs import read_rounds
 
 SAMPLE = os.environ.get("OPERATIONS", "15")
@@ -174,9 +177,8 @@ def test_a_failed_operation_changes_no_result(home, scenario, kind):
 @pytest.mark.parametrize("operation", ["stat", "open"])
 def test_an_input_that_may_not_be_read_for_a_while_repeats_no_run(home, operation):
     case = RestartedSweep(home)
-    faults = Faults(home, 0, errno.EACCES, lasts=True)
-    faults.operations.append((operation, str(home / "scale.txt")))
-    with faults.active(), pytest.raises(fedgen.FedgenError, match=r"scale\.txt.* cannot be read now"):
+    refusing = failing_always(home, operation, home / "scale.txt")
+    with refusing, pytest.raises(fedgen.FedgenError, match=r"scale\.txt.* cannot be read now"):
         case.call()
     case.call()
     assert not (case.folder / "superseded").exists()
@@ -190,3 +192,59 @@ def test_a_failed_operation_changes_no_default(home, kind):
     for number in range(len(undisturbed.operations)):
         with suppress(fedgen.FedgenError, OSError), Faults(home, number, *ERRORS[kind]).active() as faults:
             assert experiment_in(home).identity == expected, faults.failed
+
+
+def failing_always(home, operation, path, error=errno.EACCES):
+    faults = Faults(home, 0, error, lasts=True)
+    faults.operations.append((operation, str(path)))
+    return faults.active()
+
+
+@pytest.mark.parametrize("error", [errno.EACCES, errno.EIO])
+def test_a_file_that_cannot_be_read_is_a_setting_error_as_in_earlier_versions(home, error):
+    options = {"out": home / "study", "seeds": 1, "progress": False}
+    run = fedgen.sweep(experiment_in(home), **options).runs[0].folder
+    result = fedgen.Result.open(run)
+    calls = [
+        partial(fedgen.run, experiment_in(home), run, resume=True),
+        partial(fedgen.resume, run),
+        partial(fedgen.Result.open, run),
+        partial(fedgen.predict, run, home / "clients" / "north.csv"),
+        partial(fedgen.export, run, home / "exported"),
+        partial(fedgen.sweep, experiment_in(home), **options),
+        lambda: fedgen.Study.open(home / "study").table(),
+        result.model,
+    ]
+    with failing_always(home, "open", run / "environment.json", error):
+        for call in calls:
+            with pytest.raises(fedgen.SettingError, match=r"environment\.json cannot be read now"):
+                call()
+        assert main(["compare", str(run)]) == 2
+
+
+@pytest.mark.parametrize("hidden", ["runs", "runs/a"])
+def test_a_comparison_leaves_out_no_run_in_an_outage(home, hidden):
+    for name in "ab":
+        fedgen.run(experiment_in(home), home / "runs" / name, progress=False)
+    with failing_always(home, "scandir", home / hidden, errno.EIO), pytest.raises(Unavailable):
+        read_runs([home / "runs"])
+
+
+@pytest.mark.extra
+def test_one_failed_read_does_not_end_a_resume(home):
+    case = Resume(home)
+    saved = shutil.copytree(case.folder, home.with_name("saved"))
+    with Faults(home).active() as undisturbed:
+        case.call()
+    reads = ("stat", "listdir", "scandir", "read", "readlines", "safe_open")
+    numbers = {caller[:2]: number for number, caller in enumerate(undisturbed.callers) if caller[0] in reads}
+    ended = {}
+    for caller, number in numbers.items():
+        shutil.rmtree(case.folder)
+        shutil.copytree(saved, case.folder)
+        try:
+            with Faults(home, number, errno.EIO).active():
+                case.call()
+        except (fedgen.FedgenError, OSError) as error:
+            ended[caller] = str(error)
+    assert not ended

@@ -14,6 +14,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
 from fedgen.files.local_path import local_path
+from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.parameters import Array
@@ -46,6 +47,7 @@ from fedgen.server.store.privacy_guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
 
 
+@unavailable_as_setting_error()
 @also_without_gpu
 def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None = None) -> Audit:
     """Attack a run's model or generator, measure its noise, and write audit.html and audit.json.

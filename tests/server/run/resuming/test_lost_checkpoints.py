@@ -6,6 +6,7 @@ import shutil
 from unittest.mock import patch
 
 import pytest
+from studies import play_here
 
 import fedgen
 from fedgen.files.atomic import Unwritable
@@ -85,6 +86,18 @@ def test_repeatable_noise_is_not_counted_again(tmp_path):
     delete_checkpoints(tmp_path)
     again = fedgen.resume(tmp_path, progress=False)
     assert (again.sha256, again.privacy) == (first.sha256, first.privacy)
+
+
+def test_a_study_still_counts_a_private_run_that_it_cannot_resume(tmp_path, monkeypatch):
+    play_here(monkeypatch)
+    monkeypatch.setattr("fedgen.server.study.study.Study.write", lambda study: None)
+    monkeypatch.setattr("fedgen.server.rounds.loop.Loop.resumable", False)  # as that of a Flower app
+    options = {"out": tmp_path, "seeds": 1, "progress": False}
+    run = fedgen.sweep(experiment(epsilon=2.0), **options).runs[0].folder
+    (run / "result.json").unlink()
+    (again,) = fedgen.sweep(experiment(epsilon=2.0), **options).runs
+    assert again.state == "completed"
+    assert [record["epsilon"] for record in again.superseded_privacy.values()] == [again.privacy["epsilon"]]
 
 
 def test_a_log_is_closed_at_every_sync_and_a_failed_sync_is_not_repeated(tmp_path):

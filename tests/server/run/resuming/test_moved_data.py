@@ -9,6 +9,7 @@ from studies import play_here
 
 from fedgen import Experiment, SettingError, resume, run, sweep
 from fedgen.server.cli import main
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.experiment_file import dump
 
 PATH = "data.dataset.path"
@@ -132,3 +133,22 @@ def test_rows_with_equal_samples_stay_apart_by_their_paths(tmp_path):
     assert third["west"] != first["north"]
     assert study_of("4", "north", "south", "west") == first | third
     assert len(run_ids(tmp_path / "study")) == 3
+
+
+@pytest.mark.parametrize("jobs", [("1", "1"), ("1", "2")], ids=["one first path", "a path for each part"])
+def test_the_parts_of_a_job_array_keep_their_runs_in_other_scratch_folders(tmp_path, jobs):
+    def submit(part, job, seeds):
+        file = tmp_path / "job.toml"
+        file.write_text(dump(experiment_at(write_rows(tmp_path / job / "a.csv"))) + f"[sweep]\nseeds = {seeds}\n")
+        folder = tmp_path / "study" / f"part-{part}"
+        assert main(["sweep", str(file), "--part", f"{part}/2", "--out", str(folder)]) == 0
+        shutil.rmtree(tmp_path / job)
+        return run_ids(folder)
+
+    first = [submit(1, jobs[0], seeds=3), submit(2, jobs[1], seeds=3)]
+    second = [submit(2, "3", seeds=5), submit(1, "4", seeds=5)]
+    assert first[0].items() <= second[1].items()
+    assert first[1].items() <= second[0].items()
+    runs = read_runs([tmp_path / "study"])
+    assert sorted(each.config["experiment"]["seed"] for each in runs) == [*range(5)]
+    assert {each.config["data"]["dataset"]["path"] for each in runs} == {str(tmp_path / job / "a.csv") for job in jobs}
