@@ -12,6 +12,7 @@ from fedgen import registry
 from fedgen.data.hub_models import COMMIT, explain_failure, local_revision, package
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
+from fedgen.files.shared.outages import find_files
 
 
 def dataset_revision(name: str, revision: str | None) -> str:
@@ -52,7 +53,7 @@ def _commit_of(name: str, revision: str | None) -> str:
 
 
 def _visible_files(folder: Path) -> list[Path]:
-    files = (path for path in folder.rglob("*") if path.is_file())
+    files = find_files(folder, "*")
     return [path for path in files if not any(part.startswith(".") for part in path.relative_to(folder).parts)]
 
 

@@ -25,6 +25,7 @@ from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
 from fedgen.files.folders import MODEL_FILES, RECEIVED
 from fedgen.files.progress import say
+from fedgen.files.shared.outages import find_files
 from fedgen.machine.transformers_version import warn_if_too_old
 
 FILES = ("*.json", "*.txt", "*.model", "*.safetensors", "*.jinja", "README.md")
@@ -221,7 +222,7 @@ def display_name(folder: str) -> str:
 
 
 def _files_in(folder: Path) -> list[Path]:
-    return sorted({path for pattern in FILES for path in folder.rglob(pattern) if path.is_file()})
+    return find_files(folder, *FILES)
 
 
 def _weights_in(folder: Path) -> list[Path]:

@@ -16,7 +16,7 @@ from statistics import fmean
 
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
-from fedgen.files.shared.outages import folders_with, is_file
+from fedgen.files.shared.outages import find_files, is_file
 from fedgen.server.compare.differences import complete_settings, result_affecting_settings, unset_other_modes
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
@@ -65,9 +65,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
 
 def studies_below(folder: Path) -> list[Index]:
     """Return the studies below a folder, and the study whose runs the folder holds, if any."""
-    studies = set(folders_with(STUDY, folder))
-    if is_file(folder / STUDY):  # even if the folder may not be listed
-        studies.add(folder)
+    studies = {path.parent for path in find_files(folder, STUDY)}
     if folder.resolve().name == RUNS and is_file(folder.resolve().parent / STUDY):
         studies.add(folder.parent if folder.name == RUNS else folder.resolve().parent)
     return [Index.read(study) for study in sorted(studies)]
@@ -102,7 +100,7 @@ def _is_runs_folder(folder: Path, study: Index) -> bool:
 
 def _runs_below(folder: Path, planned: Sequence[Path]) -> list[Path]:
     """Return the run folders below a folder, beginning with the `planned` ones in their order."""
-    begun = {run for run in folders_with(RESOLVED, folder) if not is_superseded(run / RESOLVED, folder)}
+    begun = {file.parent for file in find_files(folder, RESOLVED) if not is_superseded(file, folder)}
     begun.update(path for path in planned if path.is_relative_to(folder) and is_file(path / RESOLVED))
     return [path for path in planned if path in begun] + sorted(begun.difference(planned))
 

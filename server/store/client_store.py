@@ -19,7 +19,7 @@ from torch import Tensor
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
-from fedgen.files.atomic import Unwritable, writing
+from fedgen.files.atomic import Unwritable, make_folder, writing
 from fedgen.files.shared.outages import reading, with_retries
 from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import on_host, place_rows
@@ -374,7 +374,7 @@ class ClientStore:
         if self._home is None or not (self._pages or (from_nodes and self._held)):
             return
         with writing(self._home):
-            self._home.mkdir(exist_ok=True)
+            make_folder(self._home)
         for name, empty in self._empty.items():
             if name not in self._files:
                 self._files[name] = RowFile.new(self._path(name), empty)

@@ -8,6 +8,8 @@ from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 
+from fedgen.data.hub_datasets import dataset_revision
+from fedgen.data.hub_models import _local_model
 from fedgen.data.vision.image_decoding import open_image, size_of
 from fedgen.files.atomic import Unwritable, sync, write_text
 from fedgen.files.disk_cache import DiskCache
@@ -82,6 +84,21 @@ def test_a_subfolder_of_data_is_not_left_out_in_an_outage(no_pauses, tmp_path, f
 
     with patch("os.listdir", list_or_fail), pytest.raises(Unavailable):
         find(tmp_path)
+
+
+@pytest.mark.parametrize("revision_of", [dataset_revision, _local_model])
+@pytest.mark.parametrize(("folder", "number"), [("own", errno.EACCES), ("own/x", errno.EIO)])
+def test_an_outage_gives_a_local_folder_no_other_revision(no_pauses, tmp_path, revision_of, folder, number):
+    for name in ("own/config.json", "own/x/a.json"):
+        write_text(tmp_path / name, "{}")
+
+    def list_or_fail(path, scandir=os.scandir):
+        if str(path) == str(tmp_path / folder):
+            raise OSError(number, os.strerror(number), str(path))
+        return scandir(path)
+
+    with patch("os.scandir", list_or_fail), pytest.raises(Unavailable):
+        revision_of(str(tmp_path / "own"), None)
 
 
 def test_a_cache_that_cannot_be_locked_is_waited_for_once(tmp_path):

@@ -158,14 +158,21 @@ def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
     return [inner for path in paths for inner in list_folder(path, rest)] if rest else paths
 
 
-def folders_with(name: str, top: Path) -> list[Path]:
-    """Return the folders of a tree that have a file of this name, without those of other users. Raises Unavailable."""
+def find_files(top: Path, *patterns: str) -> list[Path]:
+    """Return the sorted files of a tree whose names match a pattern. Raises Unavailable.
+
+    Like `Path.rglob`, it enters no link to a folder, and no subfolder that belongs to others.
+    """
 
     def check(error: OSError) -> None:
-        if error.errno not in NO_SUCH_FILE and not isinstance(error, PermissionError):
+        belongs_to_others = isinstance(error, PermissionError) and error.filename != str(top)
+        if error.errno not in NO_SUCH_FILE and not belongs_to_others:
             raise error
 
-    return reading(top, lambda: [Path(folder) for folder, _, files in os.walk(top, onerror=check) if name in files])
+    paths: list[Path] = []
+    for folder, _, names in reading(top, lambda: list(os.walk(top, onerror=check))):
+        paths += [Path(folder, name) for name in names if any(fnmatchcase(name, pattern) for pattern in patterns)]
+    return sorted(filter(is_file, paths))
 
 
 def if_permitted(search: Callable[[], T], default: T) -> T:
