@@ -71,6 +71,8 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         raise SettingError(f"{folder} is exported, without the data to compare it with; name its run folder")
     if target.is_file():
         raise SettingError(f"--out {str(target)!r} is a file; name a folder, in which two files are written")
+
+    # 1. Load what the run has released: a generator, or else a predictive model.
     run_generators = generators_of_run(folder) if trains_generator(folder) else None
     if run_generators is None:
         _, federation, run_state = newest_state(folder)
@@ -81,12 +83,16 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
             f"{folder}: an audit compares with the samples of the training, and these stay at the sites; audit "
             "a simulation of the experiment"
         )
+
+    # 2. Attack it, and measure its noise unless the attacks have done so.
     groups = Groups.of(federation)
     if run_generators is None:
         attacks = _attack_model(federation, run_state, groups, columns)
     else:
         attacks = _attack_generators(run_generators, groups, columns)
     noise, unmeasured_kinds = (attacks.noise, ()) if attacks.noise else measured_noise(federation, run_state.ledger)
+
+    # 3. Report the findings, with remarks on what could not be tested.
     few_others_remark = (
         f"The attacks could be tested on only {len(groups.others):,} people who are not in the data (the attacker "
         "learns from as many others), so that weak leaks are not seen; a run with more test samples shows more."
@@ -109,6 +115,7 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         page=target / AUDIT_PAGE,
         duplicates=groups.duplicates,
     )
+
     with writing(target):
         target.mkdir(parents=True, exist_ok=True)
     write_json(target / AUDIT, audited.to_json())
