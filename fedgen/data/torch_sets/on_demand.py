@@ -22,8 +22,9 @@ from fedgen.contracts.outputs import OTHER_SHAPES
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.torch_sets.records import array_of, note_unused_columns, split_record
-from fedgen.data.torch_sets.scan import fingerprint, scan, store
+from fedgen.data.torch_sets.scan import fingerprint, is_worth_keeping, scan, store
 from fedgen.data.torch_sets.single_opening import HOLDERS
+from fedgen.data.torch_sets.tensor_sets import copy_tensors
 from fedgen.data.vision.image_decoding import as_displayed, channels_first, pixels_of
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import count_sample, counting_failure
@@ -120,6 +121,12 @@ class DatasetReader(SampleReader):
     def scan_all(self, behaviour: Behaviour) -> Tensor | SampleReader:
         """Check every sample once. Return them all if they never vary and fit in memory, or else this reader."""
         data, generators = self._open()
+        if is_worth_keeping(len(data), behaviour.sample) and (tensors := copy_tensors(data)) is not None:
+            samples = np.ascontiguousarray(self._converted(tensors[0]))
+            if samples.dtype.kind != "f" or np.isfinite(samples).all():  # else the scan names the sample
+                self.targets, self.owners = tensors[1], [None] * len(samples)
+                return torch.from_numpy(samples)
+
         targets: list[Array] = []
         self.targets, self.owners = targets, []
 
@@ -184,7 +191,7 @@ class DatasetReader(SampleReader):
         return x
 
     def _record(self, data: Any, number: int) -> tuple[Array, Array, object]:
-        """Return (sample, target, owner). Images have their channels first, and other numbers their final dtype."""
+        """Return (sample, target, owner). Images have their channels first."""
         from PIL.Image import Image
 
         x, y, owner = split_record(self.name, record := data[number])
@@ -193,13 +200,16 @@ class DatasetReader(SampleReader):
         if isinstance(x, Image):
             array = pixels_of(as_displayed(x))
             return array[None] if array.ndim == 2 else array.transpose(2, 0, 1), y, owner
-        array = array_of(self.name, x)
-        if array.dtype == np.uint8 and array.ndim > 1:
+        return self._converted(array_of(self.name, x)[None])[0, ...], y, owner
+
+    def _converted(self, samples: Array) -> Array:
+        """Give samples[s, ...] of bytes their channels first, and other numbers their final dtype."""
+        if samples.dtype == np.uint8 and samples.ndim > 2:
             if self._find_byte_form is not None:
-                self.byte_form, self._find_byte_form = self._find_byte_form(torch.tensor(array[None])), None
-            return channels_first(array[None], self.name)[0] if self.byte_form == "pixels" else array, y, owner
+                self.byte_form, self._find_byte_form = self._find_byte_form(torch.tensor(samples[:1])), None
+            return channels_first(samples, self.name) if self.byte_form == "pixels" else samples
         with np.errstate(over="ignore"):
-            return array.astype(np.float32 if array.dtype.kind in "bf" else np.int64, copy=False), y, owner
+            return samples.astype(np.float32 if samples.dtype.kind in "bf" else np.int64, copy=False)
 
     def _mismatch(self, number: int, sample: Array, first: Array) -> str:
         return (
