@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from math import ceil
 from pathlib import Path
 
 import numpy as np
@@ -14,15 +15,19 @@ from fedgen.server.formatting import members_of
 from fedgen.server.memory_plan.round_memory import kept_rows
 from fedgen.server.store.file_names import CHECKPOINTS
 
+ROUNDS_PER_AUTO_CHECKPOINT = 100
+"""A cautious figure for a run whose rounds each change as much state as a checkpoint writes."""
+
 
 def disk_warning(federation: Federation, folder: Path) -> str:
-    """Return the warning, or "". It counts one copy of the state, and network file systems may report wrong figures."""
+    """Return the warning, or "". It is no refusal, as network file systems may report wrong figures."""
     experiment = federation.experiment
     if experiment.cross_silo or federation.method_traits.own_server:
         return ""
     models_per_client = kept_rows(federation) + federation.run_info.gossip
     clients = _count_reached_clients(federation)
-    needed_bytes = int(clients * models_per_client * 4 * federation.learner.model.layout.size)
+    model_bytes = 4 * federation.learner.model.layout.size
+    needed_bytes = int(_count_copies(federation) * clients * models_per_client * model_bytes)
     if not needed_bytes:
         return ""
 
@@ -38,6 +43,16 @@ def disk_warning(federation: Federation, folder: Path) -> str:
         f"{human_bytes(needed_bytes)} or more, but the disk of {folder} reports room for {human_bytes(room_bytes)}; "
         "name a folder on a larger disk, or use fewer of them"
     )
+
+
+def _count_copies(federation: Federation) -> int:
+    """Return how many versions of a client's state the disk holds at once. Checkpoints share those of idle clients."""
+    experiment = federation.experiment
+    if not federation.run_info.gossip and experiment.cohort_size < experiment.data.clients:
+        return 1
+    rounds, every = experiment.federation.rounds, experiment.runtime.checkpoint_every
+    checkpoints = 1 + ceil((rounds - 1) / ROUNDS_PER_AUTO_CHECKPOINT) if every == "auto" else ceil(rounds / every)
+    return min(checkpoints, experiment.runtime.keep_checkpoints + 1)  # the oldest goes after the newest is written
 
 
 def _count_reached_clients(federation: Federation) -> float:

@@ -44,6 +44,26 @@ def test_it_counts_the_clients_that_the_run_reaches(tables, models, tiny, free, 
     assert not missing(disk_warning(federation, tmp_path), f"about {models:.0f} ", "disk")
 
 
+@pytest.mark.parametrize(
+    ("federation", "runtime", "copies"),
+    [
+        ({"mode": "gossip", "rounds": 500}, {"checkpoint_every": "auto"}, 4),
+        ({"mode": "gossip", "rounds": 5}, {"checkpoint_every": "auto"}, 2),
+        ({"mode": "gossip", "rounds": 25}, {"checkpoint_every": 10}, 3),
+        ({"cohort": 1.0, "rounds": 500}, {"keep_checkpoints": 1}, 2),
+    ],
+)
+def test_state_that_changes_in_every_round_counts_once_per_checkpoint(
+    federation, runtime, copies, tiny, free, tmp_path
+):
+    training = {} if "mode" in federation else {"method": "ditto"}
+    planned = Federation(tiny(training=training, federation=federation, runtime=runtime))
+    free(1.01 * copies * 12 * MODEL_BYTES)
+    assert disk_warning(planned, tmp_path) == ""
+    free(0.99 * copies * 12 * MODEL_BYTES)
+    assert not missing(disk_warning(planned, tmp_path), "about 12 ", "disk")
+
+
 def test_a_run_is_warned_and_not_refused(tiny, run_in, free):
     free(0)
     result = run_in(tiny(**SCAFFOLD))
