@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Literal, TypeAlias, get_args
 
 from fedgen.basics.json_types import Json as Json
@@ -135,9 +136,9 @@ class RoundRecord:
             round=_whole("round", fields["round"]),
             evaluated=_truth("evaluated", fields["evaluated"]),
             metrics=_numbers("metrics", fields["metrics"]),
-            clients=Outcomes(**{name: _whole(f"clients.{name}", clients.get(name, 0)) for name in OUTCOMES}),
+            clients=_shared_outcomes(*(_whole(f"clients.{name}", clients.get(name, 0)) for name in OUTCOMES)),
             skipped=_truth("skipped", fields["skipped"]),
-            bytes=Traffic(*(_whole(f"bytes.{name}", traffic.get(name, 0)) for name in ("up", "down"))),
+            bytes=_shared_traffic(*(_whole(f"bytes.{name}", traffic.get(name, 0)) for name in ("up", "down"))),
             seconds={name: value for name, value in seconds.items() if value is not None},
             aggregation=_numbers("aggregation", fields.get("aggregation", {})),
             messages=_count("messages", fields.get("messages")),
@@ -162,6 +163,10 @@ REQUIRED = ("round", "evaluated", "metrics", "clients", "skipped", "bytes", "sec
 
 OUTCOMES = ("admitted", "rejected", "failed", "late", "lost")
 LARGEST_WHOLE = 2**53
+
+# The rounds of a long run mostly have the same counts, and their records then share one object.
+_shared_outcomes = lru_cache(maxsize=256)(Outcomes)
+_shared_traffic = lru_cache(maxsize=256)(Traffic)
 
 
 def strict(value: object) -> Json:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedgen.basics.cached_property import lazy_property
 from fedgen.errors import SettingError
@@ -219,15 +221,17 @@ class RunFolder(ShownRun):
         return words if self.without_rounds else f"{words} {after_rounds(round + 1)}"
 
     @lazy_property
-    def groups(self) -> Mapping[str, Sequence[Mapping[str, float]]]:
-        """{group: {name: number} of each round}, finite ones that have not diverged."""
-        return {
-            group: [
-                {name: value for name, value in numbers(of(record)).items() if abs(value) < LARGEST}
-                for record in self.records
-            ]
-            for group, of in GROUPS.items()
-        }
+    def groups(self) -> Mapping[str, Mapping[str, NDArray[np.float64]]]:
+        """{group: {name: one number per round}}, with NaN where a round has none, or one that has diverged."""
+        groups: dict[str, dict[str, NDArray[np.float64]]] = {group: {} for group in GROUPS}
+        for group, columns in groups.items():
+            for position, record in enumerate(self.records):
+                for name, value in numbers(GROUPS[group](record)).items():
+                    if abs(value) < LARGEST:
+                        if name not in columns:
+                            columns[name] = np.full(len(self.records), np.nan)
+                        columns[name][position] = value
+        return groups
 
     @property
     def other_outcomes(self) -> list[str]:
@@ -237,21 +241,21 @@ class RunFolder(ShownRun):
 
     def column(self, group: str, name: str) -> list[float]:
         """One number per round, such as ``clients.admitted``; 0 if a round has no number that can be drawn."""
-        return [numbers.get(name, 0.0) for numbers in self.groups[group]]
+        column: list[float] = np.nan_to_num(self.groups[group].get(name, np.zeros(len(self.records)))).tolist()
+        return column
 
     def measured(self, group: str, names: Iterable[str]) -> dict[str, tuple[list[int], list[float]]]:
         """{name: (rounds, numbers)} of a group, for names that any round has, from the rounds that have them."""
-        rounds = list(zip(self.rounds, self.groups[group], strict=True))
-        series = {name: [(at, numbers[name]) for at, numbers in rounds if name in numbers] for name in names}
-        return {
-            name: ([at for at, _ in points], [value for _, value in points])
-            for name, points in series.items()
-            if points
-        }
+        series = {}
+        for name in names:
+            if (column := self.groups[group].get(name)) is not None:
+                is_measured = ~np.isnan(column)
+                series[name] = list(compress(self.rounds, is_measured)), column[is_measured].tolist()
+        return series
 
     def names(self, group: str, first: Iterable[str] = ()) -> list[str]:
         """The names of a group in any round: first those of `first`, then others in order of appearance."""
-        seen = dict.fromkeys(name for numbers in self.groups[group] for name in numbers)
+        seen = self.groups[group]
         known = [name for name in first if name in seen]
         return known + [name for name in seen if name not in known]
 
