@@ -132,6 +132,7 @@ def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
     from fedgen.server.doctor.gpu import as_table, examine_gpus
     from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
+    # 1. Examine each GPU and, if there are several and all are healthy, the links between them.
     reports = examine_gpus(parsed.address)
     healthy = all(report.healthy for report in reports)
     workflows = workflow_doctor.examine_workflows() if gpus() else []  # the head of a cluster may have none
@@ -140,6 +141,8 @@ def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
         with workers_kept():
             transfers = transfer_doctor.examine_transfers(parsed.address, len(reports))
             exchange = exchange_doctor.examine_exchange(parsed.address, len(reports))
+
+    # 2. Print the findings, and save them. A file that cannot be written does not change the exit code.
     found = {
         "gpus": [*map(asdict, reports)],
         "workflows": [*map(asdict, workflows)],
@@ -158,6 +161,7 @@ def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
         print(f"Wrote {path}, which you can attach to a bug report.", file=sys.stderr)
     except OSError as error:
         print(f"note: {path} could not be written ({error.strerror}); name another file with --out", file=sys.stderr)
+
     is_connected = all(check.has_passed for check in transfers) and exchange_doctor.has_passed(exchange)
     return int(not (healthy and is_connected) or any(check.error for check in workflows))
 

@@ -181,6 +181,8 @@ def _float_lines(
     footnotes = Footnotes([cell.caveats(table) for cell in cells.values()])
     remarks = list(table.choice.sentences[1:]) if table.choice else []
     remarks += [f"Warning: {warning}" for warning in describe_warnings(table.runs)]
+
+    # A wide table is wrapped in \resizebox, whose brace closes after the tabular.
     is_wide = _width(table, cells, corner, heads) > COLUMN_POINTS
     body = []
     if is_wide:
@@ -190,6 +192,8 @@ def _float_lines(
     if above_heads:
         body.append(latex_row(["", multicolumn(len(heads), "c", latex(above_heads))]))
     body.append(latex_row(map(latex, [corner, *heads])))
+
+    # Each group of conditions has a rule, its title if any, and a line per name. A missing combination is a dash.
     for group, places in group_by(cells, lambda place: place.group).items():
         body.append(r"\midrule")
         if group:
@@ -199,6 +203,7 @@ def _float_lines(
             texts = ["-" if cell is None else cell.latex(table, footnotes) for cell in line]
             body.append(latex_row([latex(name), *texts]))
     body += [r"\bottomrule", r"\end{tabular}}" if is_wide else r"\end{tabular}"]
+
     comments = [f"% {printable(remark)}" for remark in remarks]
     notes = [*footnotes.sentences(), *auto_rule_notes(table)]
     return comments + table_float(body, caption, "comparison", notes, is_wide)

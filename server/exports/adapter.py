@@ -87,12 +87,16 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     if not is_custom and (why := why_no_adapter(experiment.model)):
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
+
+    # 1. Load the trained weights, and extract the adapter. Frozen weights are in float32, except in a custom module.
     preparation = preparation_of(recorded, experiment)
     exact = experiment if is_custom else with_values(experiment, model={"frozen_dtype": "float32"})
     stored = StoredModels.of(run, exact, preparation.example_data)
     _check_tensors_outside_adapter(run, stored.components.learner.model, client)
     describe = _of_custom_model if is_custom else _of_pretrained_model
     adapter = describe(experiment, preparation, stored.components.learner.model, stored.row(client, best))
+
+    # 2. Collect the files and the card. config.json describes the base model, which the folder does not hold.
     files = {name: data for name, data in adapter.files.items() if name != "config.json"}
     files |= adapter_files(adapter.config, adapter.tensors)
     parameters = sum(tensor.numel() for tensor in adapter.tensors.values())
@@ -105,6 +109,8 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     if unchecked := adapter.unchecked if has_peft else UNCHECKED:
         described["unchecked"] = unchecked
         usage.append(f"{unchecked}\n")
+
+    # 3. Write the folder and, if peft is installed, check that the loaded adapter gives the trained model's outputs.
     write_files(folder, files)
     described = origin_of(run, best, client) | described
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))

@@ -216,6 +216,7 @@ def write_model(
     schema: Mapping[str, Any],
 ) -> Path:
     """Write and verify a folder from the `network` (files, description), its `origin` and a table's `schema`."""
+    # 1. Add the preprocessing, and the loaders that work without fedgen.
     files, described = network
     preparation = trained.preparation.record()
     files[PREPARATION] = (json.dumps(preparation, indent=2) + "\n").encode()
@@ -223,6 +224,8 @@ def write_model(
     files |= {f"{READING}/{name}": source for name, source in _reading_code(trained.preparation.intake).items()}
     files[MLFLOW] = model_of_mlflow(preparation).encode()
     files[MLFLOW_LOADER] = Path(__file__).with_name("mlflow_loader.py").read_bytes()
+
+    # 2. Add the files that only some models have, with their remarks for the README.
     remark = remark_of(trained.preparation)
     if isinstance(trained.module, Pretrained):
         files |= files_of(trained.module, trained.preparation)
@@ -233,6 +236,8 @@ def write_model(
     if prompted:
         files |= prompted.files()
         remark += prompted.remark()
+
+    # 3. The README is made from the card, so it is not among the files whose hashes the card has.
     card: dict[str, Json] = {
         "format": FORMAT,
         "kind": KIND,
@@ -243,6 +248,8 @@ def write_model(
         "files": digests_of(files),
     }
     files[README] = readme_of(card, example_of(trained.preparation, schema), remark).encode()
+
+    # 4. Write the folder, and check that what loads from it agrees with the trained model.
     write_files(folder, files)
     write_json(folder / CARD, card)
     with verifying(folder):
@@ -379,8 +386,11 @@ def predict(
 
 def open_model(folder: Path, client: str | int | None = None, best: bool = False) -> TrainedModel:
     """Load the model of a run or an exported folder."""
+    # A folder without a card is taken for a run.
     if not (folder / CARD).exists():
         return trained_model(folder, client, best, packed=True)
+
+    # Refuse an export that cannot predict here, or whose files have changed.
     card = read_object(folder / CARD)
     if card.get("kind") != KIND:
         raise SettingError(f"{folder} holds a generator, which predicts nothing; `fedgen sample` draws from it")
@@ -397,14 +407,19 @@ def open_model(folder: Path, client: str | int | None = None, best: bool = False
     for name, entry in card["files"].items():
         if not (folder / name).is_file() or sha256((folder / name).read_bytes()).hexdigest() != entry["sha256"]:
             raise SettingError(f"{folder / name} is missing, or not the file of {CARD}; export the run again")
+
     preparation = Preparation.read(read_object(folder / PREPARATION), str(folder / PREPARATION))
     preparation = preparation.with_wrappers(get(card, "training.experiment.training.wrappers", ()))  # of older exports
+
+    # A language model with a Hugging Face configuration is loaded by transformers, as is its tokenizer.
     if preparation.targets.kind == "tokens" and "config.json" in card["files"]:
         if isinstance(preparation.intake, Prompts):
             intake = replace(preparation.intake, tokenizer="transformers", parameters={"folder": str(folder)})
             preparation = replace(preparation, intake=intake)
         writer = text_generator(str(folder), with_encoder=len(preparation.shape) == 2)
         return TrainedModel(writer.eval(), preparation, data_folder(None))
+
+    # Any other model needs its traced program, which an export for transformers alone lacks.
     if "transformers" in card["network"]:
         raise SettingError(f"{folder} holds a model for transformers, as its README.md says; predict with its run")
     try:

@@ -93,6 +93,7 @@ def check_needs(
     def total(node: Node) -> int:
         return node.workers * needs.per_worker + needs.stored_on(node, workers)
 
+    # The node that needs the largest share of its memory decides whether the run fits.
     fullest = max(nodes, key=lambda node: total(node) / max(1, node.memory_bytes + node.store_bytes))
     stored = needs.stored_on(fullest, workers)
     is_collective = federation.experiment.runtime.is_collective
@@ -103,11 +104,14 @@ def check_needs(
             f"node {fullest.address} needs at least {memory}, and has {human_bytes(has)}; add nodes, lower "
             "runtime.workers, data.clients or federation.cohort, or choose a smaller model"
         )
+
     running = format_count(len(nodes), "node") + ("" if complete else " so far")
     if federation.experiment.training.on_gpu:
         memory += f", and a GPU about {human_bytes(of_worker.device().total())} besides activations and frozen weights"
     if is_collective:
         return f"on {running}, a node needs at least {memory}"
+
+    # Only the transport through the object store has an estimate of its traffic, and can spill to the disk.
     plan = (
         f"on {running}, a node needs at least {memory}; a round sends up to "
         f"{human_bytes(needs.node_link)} over a node's link and {human_bytes(needs.coordinator_link)} over the "

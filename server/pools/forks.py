@@ -133,6 +133,7 @@ def wait_and_describe_exit(process: Process) -> str:
 
 def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
     """Run `work` in a fork that closes the sockets `others`, and ends with the work or with this process."""
+    # The child would inherit buffered output, and print it a second time.
     sys.stdout.flush()
     sys.stderr.flush()
     parent, positions = os.getpid(), file_positions()
@@ -141,27 +142,35 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
         child = os.fork()
     if child:
         return Fork(child)
+
+    # Only the child gets here. It never returns, but leaves through `os._exit`.
     code = 1
     try:
+        # The inherited exit handlers would clean up what the parent still uses.
         atexit._clear()
         end_with_parent()
-        if os.getppid() != parent:
+        if os.getppid() != parent:  # the parent ended before that took effect
             os._exit(code)
-        die_before_parent()  # which can replace it
+        die_before_parent()  # the parent can replace a worker that is killed for lack of memory
+
         os.setsid()  # Ctrl-C reaches the first process alone, which ends the others
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+        # A fork shares file positions and sockets with its parent, and inherits any redirection of Python's streams.
         reopen_files(positions)
         for each in others:
             each.close()
         sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
+
         work()
         code = 0
     except BaseException:  # nothing of what called this function may continue in the fork
         traceback.print_exc()
     finally:
+        # `os._exit` neither calls the handlers that the work has registered nor flushes the streams.
         atexit._run_exitfuncs()
         sys.stdout.flush()
         sys.stderr.flush()

@@ -50,6 +50,8 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
     runtime = federation.experiment.runtime
     if runtime.backend != "auto":
         return Backend(runtime.backend)
+
+    # The first case that applies decides. These follow from the settings, the surroundings or the method.
     on_gpu = federation.experiment.training.on_gpu
     if runtime.address is not None or inherited_address(on_gpu, environment):
         return Backend("ray", f"{'RAY_ADDRESS' if runtime.address is None else 'runtime.address'} is given")
@@ -63,6 +65,8 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("ray", "this program has joined Ray, and has no GPU itself")
     if federation.method_traits.own_server and not has_joined_ray():  # clients must not share the server's process
         return Backend("ray" if on_gpu else "processes")
+
+    # Otherwise workers need several blocks to share, and a Ray that has been joined or several cores or GPUs.
     if blocks_a_round(federation) < 2:
         return Backend("serial", "a round is one block, which one worker would train alone")
     if (gpu := chosen_gpu(federation.experiment.training.device)) is not None:
@@ -73,6 +77,7 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("serial", f"there is one {'GPU' if on_gpu else 'CPU core'}")
     if on_gpu:
         return Backend("ray", f"each of {gpus()} GPUs has a worker")
+
     few = blocks_a_round(federation)
     idle = f"{few} of {cores()} CPU cores can train, one for each block of clients" if few < cores() else ""
     return Backend("processes", idle, sparing=True)

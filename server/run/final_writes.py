@@ -176,6 +176,8 @@ def _with_remedy(recovery: Recovery, state: State, message: str) -> str:
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
     records = tuple(read_rounds(recovery.folder, known=recovery.earlier_rounds))
     initial = read_initial_metrics(recovery.folder)
+
+    # A run that has reached its end gets remarks. All of them join the message, and some are also warnings.
     warnings = [*logged_warnings(recovery.folder)]
     if state == "degraded":
         warnings.append(Topic.DEGRADED.warning(message))
@@ -191,6 +193,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
             warnings += broken_bound_warnings(recovery.federation, recovery.folder)
         if not limited:  # which names the rejected attackers
             warnings += absent_attackers_warnings(recovery.federation, recovery.folder, run_state.round)
+
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

@@ -83,6 +83,7 @@ class Opening:
         """Log the events, start the observers, and show them what is new. `rounds` is the number that remain."""
         for event in self._events:
             journal.note(event)
+
         summary = summarise_data(self.federation)
         columns = () if self._is_resumed else self.federation.dataset.overview
         plan = Plan(
@@ -101,6 +102,8 @@ class Opening:
             usage=usage.totals,
         )
         observers.start(plan, journal)
+
+        # The journal has every event, but the observers are spared repetitions, and why a short run is serial.
         for event in self._events:
             if event.event in ("data", "data_summary"):  # `Plan.data` says it
                 continue
@@ -109,5 +112,6 @@ class Opening:
             reason = cast(str, event.details["reason"])
             is_note = event.event == "note" or isinstance(reason, WarningNote)
             observers.note(reason if is_note else f"{event.event.replace('_', ' ')}: {reason}")
+
         for warning in logged_warnings(self.folder):  # those from before a resume
             observers.warn(warning)

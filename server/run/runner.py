@@ -297,12 +297,14 @@ class Runner:
             self._log_final_notes(run_state, journal)  # they follow the last checkpoint, so the resume has cut them off
             self._deliver_model_again(run_state, journal, backend)
             return
+
         self._pool_factory.free_gpu = partial(self._client_placement.leave_gpu, run_state)
         with self._usage.outside_rounds("starting workers"):
             pool = self.loop.wrap_pool(Counted(self._start_pool(journal, backend), self.observers.backlog))
         if backend.name == "ray":
             self._ray_worker_count = len(pool.nodes)
         self.observers.doing("")  # clears the status line
+
         try:
             self._log_memory_plan(run_state, journal)
             session = Session(
@@ -317,6 +319,7 @@ class Runner:
                 stopping=self.recovery.stopping,
             )
             self._log_initial_metrics(session)
+
             control = Control(
                 run_rounds=partial(self._run_rounds, session),
                 commit=partial(self._publish_round, session),
@@ -324,6 +327,7 @@ class Runner:
             )
             # Most loops only call `control.run_rounds`. A Flower app drives its rounds itself, and publishes each.
             self.loop.run(session, control)
+
             self._log_final_notes(run_state, journal)
             if not self._count_rounds_left(run_state):  # after a spent privacy budget, the sites may yet continue
                 self._deliver_model(lambda: pool, run_state, journal)

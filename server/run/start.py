@@ -128,6 +128,7 @@ def run(
     """
     start_time = monotonic()
     with debugging(debug):
+        # 1. Load the experiment, and make its custom components and Python objects available.
         if not isinstance(experiment, Experiment):
             file = Path(experiment)
             registry.search_in(search_path)
@@ -139,10 +140,14 @@ def run(
         registry.search_in(search_path)
         if is_debugging():
             experiment = for_debugging(experiment)
+
+        # 2. With `resume`, a run that has begun in `out` is continued, or returned if it has finished.
         if resume and out is None:
             raise SettingError('resume=True needs the folder of the run: fedgen.run(experiment, "runs/a", resume=True)')
         if resume and out is not None and exists(local_path(out) / file_names.RESOLVED):
             return _run_again(experiment, local_path(out), observers, progress)
+
+        # 3. Otherwise a new run starts. Its folder is only chosen here, and created after the checks.
         folder = run_folder.choose(out, experiment.experiment.name, may_restart=resume)
         if resume:
             print_notes([f"starting a new run in {folder}"])

@@ -189,18 +189,24 @@ def cluster_credentials(address: str) -> dict[str, str | None]:
     """
     if address.startswith(("http://", "https://")):
         raise FedgenError("this is the address of a dashboard; give the address of the head, such as 10.0.0.5:6379")
+
+    # 1. Check that the port is open.
     endpoint = CLIENTS if address.startswith(CLIENT) else HEAD
     host, _, port = address.removeprefix(CLIENT).rpartition(":")
     if not port.isdigit():  # "auto": Ray finds the address itself
         return {}
     host = host.strip("[]")
     socket.create_connection((host, int(port)), timeout=PROBE_S).close()
+
+    # 2. Ask Ray whether it admits a call without a token.
     mode = os.environ.get("RAY_AUTH_MODE", "").lower()
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true") or mode not in ("", "token", "disabled"):
         return {}  # certificates or other kinds of tokens are left to Ray
     target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     if _lets_in(endpoint, target, ""):
         return {"RAY_AUTH_MODE": "disabled"}
+
+    # 3. It does not, so try the token of this process.
     token, source = _token()
     if not token:
         raise FedgenError(
@@ -291,6 +297,8 @@ def _open_ray(
 ) -> _Home:
     try:
         if address == OWN:
+            # Start a private Ray instance. If the user has chosen a GPU, Ray gets only that one, provided that it
+            # exists.
             environment, usable = _own_token(), gpus()
             if gpu is not None:
                 usable = int(gpu < usable)
@@ -303,10 +311,13 @@ def _open_ray(
                 **store_settings(ray),
             }
             return _start_own_ray(partial(_Home, ray, address, environment, settings, interrupt), on_retry)
+
+        # Any other address is that of a running cluster, which this process joins.
         environment = cluster_credentials(_running_cluster(ray) if address == "auto" else address)
         settings = {"runtime_env": dict(_RUNTIME_ENV)} if _RUNTIME_ENV else {}
         return _Home(ray, address, environment, settings, interrupt)
     except Exception as error:
+        # If the user has asked to stop, report that instead of a failure of Ray.
         interrupt.check()
         where = "a local Ray instance" if address == OWN else f"{named_by} = {address!r}"
         why = str(error) if isinstance(error, FedgenError) else f"{type(error).__name__}: {error}"

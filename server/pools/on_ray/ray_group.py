@@ -137,14 +137,18 @@ class RayGroup(RayPool):
         """Wait for a reply while watching all members. A stop request is passed on if there is a `command`."""
         began, is_stopping = monotonic(), False
         while not self._ray.wait([ref], timeout=POLL_S)[0]:
+            # A stop request ends the wait while the group forms. A command is told once to stop, and still replies.
             if command is None:
                 self._interrupt.check()
             elif self._interrupt.is_due and not is_stopping:
                 is_stopping = True
                 self._signal("stop_command", command.number)
+
+            # At each supervision, look for a lost member, a rank that has left, or a stalled transfer.
             if self._look_after_workers(began):
                 if any(slot not in self._slots for slot in self._members):
                     raise self._end_broken_group()
+                # The calls of the other ranks last as long as the group. If one has returned, its reply says why.
                 if ended := self._followers and self._ray.wait(list(self._followers), timeout=0)[0]:
                     ref = ended[0]
                 elif command is not None and (stall := self._find_stall(began)):
@@ -152,12 +156,15 @@ class RayGroup(RayPool):
                         raise self._end_broken_group(stall)
                 elif on_progress is not None:
                     self._report_progress(on_progress)
+
         try:
             reply: RankReply = self._ray.get(ref)
         except self._ray.exceptions.RayError as error:
             raise self._end_broken_group(failed_call=f"a call of a worker failed ({in_short(error)})") from error
         if reply.broken is not None:
             raise self._end_broken_group()
+
+        # A reply to a command shows that the group has survived, even if the command itself has failed.
         self._intact = command is not None
         show_output(reply.output, self._warnings)
         if reply.error is not None:

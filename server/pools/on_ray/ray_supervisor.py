@@ -135,9 +135,12 @@ class RaySupervisor:
     ) -> None:
         runtime = experiment.runtime
         self._on_event, self._interrupt = on_event, interrupt
+
+        # These sets keep a message from being shown twice.
         self._notes: set[str] = set()
         self._lost_files: set[str] = set()
         self._warnings: set[Warned] = set()
+
         self._block_timeout_s = runtime.block_timeout_s
         self._worker_timeout_s = WORKER_TIMEOUT_S if runtime.worker_timeout_s == "auto" else runtime.worker_timeout_s
         on_gpu = experiment.training.on_gpu
@@ -145,6 +148,8 @@ class RaySupervisor:
         # Tasks that wait while they hold resources could block each other for ever.
         self._may_queue = runtime.worker_timeout_s == "auto" and task_resources(on_gpu) is None
         self._report_wait_at = inf
+
+        # The number of workers matters to `connect` if it has to start Ray on this machine.
         gpu = chosen_gpu(experiment.training.device)
         if workers != "auto":
             self._local_workers = workers
@@ -160,6 +165,7 @@ class RaySupervisor:
             lambda note: on_event("note", Note(note, Topic.WAITING)),
         )
         self._ray = self._connection.ray
+
         self._grows = workers == "auto" and not self._connection.own
         self._can_release_workers = not runtime.is_collective
         self._slots = list[WorkerSlot]()
@@ -264,6 +270,8 @@ class RaySupervisor:
         except self._ray.exceptions.RayError as error:
             self._retry_start(slot, error)
             return
+
+        # The first answer is the id of the node. The worker then gets its setup, unless that node is avoided.
         if isinstance(startup, str):
             slot.node = startup
             slot.since = monotonic()
@@ -272,6 +280,9 @@ class RaySupervisor:
             else:
                 self._send_setup(slot)
             return
+
+        # The second answer says how the setup went. A lack of memory on a shared GPU is met with fewer workers per GPU;
+        # after any other fault, the node is avoided.
         where = "this machine" if self._connection.own else f"node {startup.node}"
         if startup.out_of_memory and self._room.per_gpu > 1:
             self._make_room(OutOfMemory())
@@ -281,6 +292,8 @@ class RaySupervisor:
             self._fetch_output(slot)
             self._avoid(slot.node, fault)
             return
+
+        # The worker is ready. A slot without a pending `startup` counts as greeted, and gets blocks.
         for note in startup.notes:
             self._note_once(note)
         slot.startup = None

@@ -52,8 +52,12 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
     selection = _DataSelection(snapshot, experiment.runtime.send, [folder, Path.cwd(), *registry.search_folders()])
     inputs, paths, left_out = {}, {}, {}
     patterns: dict[str, list[str]] = {}
+
+    # The last entry stands for the test file that `test = "auto"` finds, which no setting names.
     names = dict.fromkeys(_file_names(experiment.model_dump(include={"data", "virtual_time"})))
     for key, name in [*((DATA_FILES, name) for name in names), (TEST, "auto")]:
+        # A name stands for one path, or for the matches of a pattern. Each path has a group of files, as it may be a
+        # folder.
         try:
             matches = expand_pattern(folder, name, key="")
             if key == TEST:
@@ -66,9 +70,12 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
         except StaysBehind as reason:
             left_out[str(_absolute(Path(name)) if matches else places[name])] = str(reason)
             continue
+
         is_in_project = all(place == Path.cwd() / each and not os.path.isabs(each) for each, place in places.items())
         if is_in_project and all(path in snapshot.files for files in groups.values() for path in files):
             continue  # a node finds them in its copy of the working directory
+
+        # A node gets the matches of a pattern with it, so that it need not search for them.
         patterns |= {name: matches} if matches else {}
         for each, files in groups.items():
             inputs[key, each] = [InputFile(path, hash_file(path)) for path in files]

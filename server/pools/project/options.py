@@ -57,6 +57,8 @@ def is_option(value: Any, modules: Collection[str], depth: int = 0) -> bool:
     module = definition.__module__ or ""
     if depth > 8 or (is_user_module(sys.modules.get(module)) and module not in modules):
         return False
+
+    # These values are judged as a whole.
     if isinstance(value, (*SCALARS, Enum, type, FunctionType, BuiltinFunctionType)):
         return "<" not in definition.__qualname__  # a lambda or a closure would take its variables along
     if isinstance(value, str):
@@ -67,6 +69,8 @@ def is_option(value: Any, modules: Collection[str], depth: int = 0) -> bool:
         with suppress_unless_bug():
             return not may_hold_credential(pickle.dumps(value))
         return False
+
+    # A container is an option if all its members are. Their names count too, as a name can reveal a credential.
     members: Mapping[Any, Any] | None = members_of(value)
     if members is not None and depth == 0:
         return True

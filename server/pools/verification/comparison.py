@@ -131,6 +131,8 @@ class Verification:
         return verdict if isinstance(verdict, WarningNote) else Note(verdict, Topic.COMMON)
 
     def _judge(self, try_there: Trial, project: ProjectSnapshot) -> str:
+        # 1. One trial on each side settles the usual case, in which they agree. A result without repeats has no
+        # measures, as its trial failed or was given up.
         here = self._first
         if not here.repeats:
             return _describe_unverified(here)
@@ -139,14 +141,20 @@ class Verification:
             return _describe_unverified(there)
         if not there.error and not find_differences(here, there):
             return ""
+
+        # 2. Repeat the trials to measure their randomness. Unlike machines may draw other numbers from one seed, so the
+        # seed then varies too.
         request = TrialRequest(here.start, REPEATS, varies_seed=here.machine != there.machine)
         first_error = there.error
         here, there = self._try_here(request), try_there(request)
+        # An error counts as a difference only if the worker raises it twice and the driver does not fail.
         if here.repeats and first_error and there.error == first_error:
             raise _refusal(f"it raises {there.error}", project)
         for result in (here, there):
             if not result.repeats:
                 return _describe_unverified(result)
+
+        # 3. Judge the differences that rounding and this randomness do not explain.
         differences = find_differences(here, there)
         if "seed" in differences and "loss" not in differences:  # the loss is measured before `fit`
             return f"{UNVERIFIED}: your code seeds torch differently in each process"

@@ -110,11 +110,16 @@ def _describe_machine(federation: Federation) -> str:
 def _measure(federation: Federation, start: Tensor, seed: int) -> tuple[Measures, tuple[str, ...]]:
     """Return the measures of one repeat, and the custom code that they omit."""
     trainer, experiment = federation.learner.trainer, federation.experiment
+
+    # A custom method is tried only if one client update can be computed by itself: with a server, without setup rounds,
+    # and without the user's own training function (`Fit`).
     method_keys = sorted(custom_parts(experiment).keys() & {"training.method", "training.wrappers"})
     has_plain_rounds = experiment.federation.mode == "star" and not federation.method.setup_rounds
     tries_method = bool(method_keys) and has_plain_rounds and not isinstance(trainer.fit, Fit)
     omitted = [] if tries_method else method_keys
     omitted += [f"training.{key}" for key in ("evaluate", "personalise") if getattr(experiment.training, key)]
+
+    # Evaluate the start model on one batch, and then train it for a few steps.
     block = _choose_block(federation, start)
     values = {}
     if federation.method_traits.predicts and not trainer.model.alternates and federation.custom_evaluation is None:
@@ -129,6 +134,8 @@ def _measure(federation: Federation, start: Tensor, seed: int) -> tuple[Measures
         omitted += shortened.omitted
     else:
         values |= _train_on_one_batch(federation, block, seed, tries_method)
+
+    # Each tensor is reduced to a sketch of fixed size, which is cheap to send and to compare.
     measures = {name: sketch(value) for name, value in values.items()}
     if "update" in measures:  # its length varies less with random draws than its direction does
         measures["size of the update"] = np.linalg.norm(measures["update"], axis=0, keepdims=True)

@@ -87,6 +87,7 @@ def restoring(objects: Iterable[Any]) -> Iterator[None]:
 
 
 def _restorers_of(value: Any) -> Iterator[Callable[[], object]]:
+    # Each restorer holds a copy of the present contents and writes it back in place, so that references stay valid.
     match value:
         case dict():
             yield _save_dictionary(value)
@@ -99,15 +100,19 @@ def _restorers_of(value: Any) -> Iterator[Callable[[], object]]:
         case np.ndarray() if value.flags.owndata and value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES:
             yield partial(np.copyto, value, value.copy())
         case type() if is_user_module(sys.modules.get(value.__module__)):
+            # The dictionary of a class is read-only, so its members are restored as attributes.
             members = vars(value)
             yield partial(_restore_members, members, dict(members), partial(setattr, value), partial(delattr, value))
         case FunctionType() if is_user_module(sys.modules.get(value.__module__)):
             yield _save_dictionary(value.__globals__)
             for cell in value.__closure__ or ():
+                # An empty cell has no contents to read.
                 if cell != CellType():
                     yield partial(setattr, cell, "cell_contents", cell.cell_contents)
         case ModuleType() if not is_user_module(value):
             return
+
+    # The entries of a `functools` cache cannot be copied, so only an empty cache can be restored.
     if hasattr(type(value), "cache_info") and not value.cache_info().currsize:
         yield value.cache_clear
     if type(attributes := getattr(value, "__dict__", None)) is dict:

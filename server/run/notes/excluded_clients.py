@@ -20,11 +20,15 @@ TOLERATED_FRACTION = 0.1
 
 def exclusion_note(federation: Federation, folder: Path) -> str:
     """Return the note, or "". It is not for rules such as Krum, which exclude clients by design."""
+    # "voices" and "history" are meant to keep honest clients, so all their exclusions count. Beside any other rule,
+    # only those of the filter "rare_inputs" do.
     section = federation.experiment.aggregation
     parts = {part.name for part in (section.rule, *section.wrappers)}
     only_filter = parts.isdisjoint({"voices", "history"})
     if only_filter and "rare_inputs" not in parts:
         return ""
+
+    # A client is measured against the rounds in which it sent an update, not against all rounds.
     rounds, excluded = Counter[str](), Counter[str]()
     for event in each_event(folder, "aggregated"):
         for name, is_excluded in _honest_senders(federation, event, only_filter):
@@ -37,6 +41,7 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     ]
     if not often:
         return ""
+
     if federation.run_info.cross_silo:  # nobody knows which sites are honest
         whom = f"{join_words(often)}; if such a site is honest, the model has learned less from its data"
     else:

@@ -43,11 +43,16 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
     row = loop.final_model(federation, run_state)
     if row.shape != (federation.method.layout.size,):  # a custom method may keep something else
         return ""
+
+    # `names` are all unchanged tensors, and `unused` those of them that get no gradient, or one of zero. The search for
+    # zero gradients needs a backward pass, so it runs at most once, and only if needed.
     final = federation.method.layout.view(on_host(row))
     find_stuck = cache(partial(find_zero_gradients, federation, final))
     names = _find_unchanged(federation, final, find_stuck)
     is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
     unused = [name for name in names if name in federation.learner.model.reach.unused or name in find_stuck()]
+
+    # The first two remedies are for `unused`. The cases after them blame another cause, or name only `unused`.
     rule = federation.experiment.aggregation.rule.name
     remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
     if not set(unused) <= set(federation.learner.model.reach.unused):
@@ -66,6 +71,7 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
         remedy = "check the learning rate, and that the updates reach the model"
     elif not federation.experiment.training.fit:  # the steps of the others may be too small for float32
         names = unused
+
     if not names:
         return ""
     return Topic.UNCHANGED.warning(f"the trained tensors {list_names(names)} never changed; {remedy}")

@@ -74,6 +74,8 @@ def changes_in(
 
     With `accept_code`, an object that only holds other values takes the place of the stored one.
     """
+    # 1. Flatten three experiments to dotted keys: the one with which the run has `begun`, its `resolved` form, and the
+    # one that is given `now`. The last gets the defaults that applied when the run began.
     objects.prefer(given.objects)
     stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
@@ -83,9 +85,14 @@ def changes_in(
     given = with_derived_as_begun(given, first, StoredRun(recorded.folder))
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
     now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
+
+    # 2. Refer to each object as the run does, so that neither an earlier form of its reference nor other values in it
+    # show up as a changed setting.
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
     changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values or {}))
     now = objects.rename_references(now, {each.current: each.stored for each in changed_objects})
+
+    # 3. A key has changed if it matches neither stored form. The new path of moved data is kept apart.
     moves = {} if stored.cross_silo else find_moves(resolved, now)
     changes = {
         key: now.get(key)
@@ -96,6 +103,8 @@ def changes_in(
         del changes[READING]
     if "checkpoint_every" not in given.runtime.model_fields_set:  # and likewise a number that was the default
         changes.pop("runtime.checkpoint_every", None)
+
+    # 4. Of the changes that affect the result, only the adjustable ones are accepted.
     affecting = [key for key in changes if key != "federation.rounds" and not key.startswith(MAY_CHANGE)]
     refused = [key for key in affecting if key not in ADJUSTABLE]
     if not refused:
@@ -104,6 +113,8 @@ def changes_in(
                 raise recorded.changed_code_error(each.describe("this run began"))
             each.accept()
         return changes | as_overrides(stored.model_dump(mode="json"), moves)
+
+    # 5. Name the first refused key, and how to restore the experiment.
     key, why = refused[0], ""
     if key == "data.partition.lists" and stored.data.legacy_order:
         why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"

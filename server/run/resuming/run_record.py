@@ -293,12 +293,17 @@ class Recorded:
         rounds = federation.experiment.federation.rounds
         if planned == rounds:
             return ""
+
+        # The clients and the server optimiser can each have a schedule.
         experiment = federation.experiment
         schedules = {"training.schedule": experiment.training.schedule}
         optimizer = federation.learner.server_optimizer
         if isinstance(optimizer, ScheduledOptimizer) and optimizer.schedule is not None:
             schedules["federation.server_optimizer.schedule"] = Choice.model_validate(optimizer.schedule)
+
+        # Compare the factor of the learning rate in the next round under the old and the new number of rounds.
         for key, choice in schedules.items():
+            # The rounds that were planned before an extension keep their rates (`earlier_rounds`).
             round = max(round, *experiment.federation.earlier_rounds or (0,))
             before, now = (
                 build_nested("schedule", choice, planned_rounds=span).factor(round) for span in (planned, rounds)
@@ -308,6 +313,7 @@ class Recorded:
                     f"{key} {choice.name!r} spans {rounds} rounds now, and {planned} before: round {round} trains "
                     f"at {now:.2g} of the learning rate, not at {before:.2g}"
                 )
+
         if federation.method.chooses_lr and round > 0:
             return (
                 'training.optimizer.lr = "auto" keeps the rate that was chosen for fewer rounds, so the result '

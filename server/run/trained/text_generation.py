@@ -52,16 +52,21 @@ class TextGenerator:
         encoded = [self._encode_prompt(form, record, skip) for record in self.prompts.records(data)]
         if not encoded:
             raise SettingError("there are no prompts; give a list of them, or a file with one per line")
+
+        # The output repeats each prompt, and its reference answer if the data have any. A skipped prompt has no
+        # conversation and no tokens, and keeps its row with empty cells.
         conversations = [conversation for conversation, _ in encoded]
         columns = {"prompt": [each.prompt[-1]["content"] if each else "" for each in conversations]}
         if any(each and each.answer for each in conversations):
             columns["completion"] = [(each.answer or "") if each else "" for each in conversations]
+
         skipped = conversations.count(None)
         remarks: tuple[str, ...] = (
             (f"skipped {skipped:,} of {len(encoded):,} prompts as invalid or too long",) if skipped else ()
         )
         unused = dict.fromkeys(what for each in conversations if each for what in each.unused)
         remarks += (f"the model does not see {', '.join(unused)}",) if unused else ()
+
         decoding = Decoding(max_new_tokens or self.prompts.max_new_tokens, form.stop, form.tokenizer.backend)
         for first in range(0, len(encoded), TOGETHER):
             rows = [tokens for _, tokens in encoded[first : first + TOGETHER]]
@@ -70,6 +75,7 @@ class TextGenerator:
                 answers = iter(
                     generate(self.module, self.module, self.width, [*filter(None, rows)], decoding, self.device)
                 )
+            # Only the prompts with tokens were answered, in their order.
             texts = tuple(form.text(next(answers)) if tokens else "" for tokens in rows)
             beside = {name: cells[first : first + TOGETHER] for name, cells in columns.items()}
             yield Predictions(

@@ -112,6 +112,9 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
 
     sender = MessageSender(job.name, connection, job.hides_test_metrics)
     state_before: Mapping[str, str] = {}
+
+    # The next run in this process would inherit the variables of the user's code, so the study is told if they may have
+    # changed. After an error, they count as changed if there are any.
     try:
         _prepare(job)
         state_before = hash_shared_state(job.experiment)
@@ -124,6 +127,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         ):
             result = _start_or_resume(job, sender)
     except (RunFailed, RunStopped) as ended:
+        # The run has begun, so it has a result like any other.
         result = ended.result
     except FedgenError as error:
         print_user_frames(error)
@@ -134,6 +138,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         raise_if_bug()
         traceback.print_exc()
         return Ended(job.name, "failed", format_exception(error), has_changed_variables=bool(state_before))
+
     if job.writes_report:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
