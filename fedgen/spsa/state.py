@@ -100,16 +100,17 @@ class StateFormat:
 
     def from_replica(self, state: Tensors, replica: Replica, encoded_record: bytes) -> Tensors:
         """Return the state with the fields of a replica that has changed its model in place, and with a new record."""
+        # The arrays are copied. They may be views of the last state, so sharing them would keep every state alive.
         next_state = {
             **state,
             "unit": torch.tensor(replica.grid.unit, dtype=torch.float64),
             "level": torch.tensor(replica.level),
-            "agreement": torch.from_numpy(replica.trust.agreement),
-            "audits": torch.from_numpy(replica.trust.audits),
+            "agreement": torch.tensor(replica.trust.agreement),
+            "audits": torch.tensor(replica.trust.audits),
             RECORD_KEY: self._pad_record(encoded_record),
         }
         if self.recipe.pool:
-            next_state[SUMS_KEY] = torch.from_numpy(replica.sums)
+            next_state[SUMS_KEY] = torch.tensor(replica.sums)
         if RATE_KEY in state:
             next_state[MEAN_SQUARE_KEY] = torch.tensor(replica.mean_square, dtype=torch.float64)
         return next_state
