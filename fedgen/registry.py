@@ -436,6 +436,7 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
 
 
 def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], injected: Mapping[str, object]) -> Any:
+    # A function is wrapped in the component class of its kind.
     if not inspect.isclass(member):
         for_targets = getattr(member, "for_targets", None) if "targets" in injected else None
         if for_targets:
@@ -445,12 +446,16 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
         if kind == "schedule":
             return of_function(kind, member, name, params, injected.get("planned_rounds"))
         return of_function(kind, member)
+
+    # A name with a colon refers to the user's code, whose parameters may be references to objects, or paths.
     if ":" in name:
         params = {key: argument_of(value) for key, value in params.items()}
     if params and (":" in name or is_custom(member)):
         params = convert_declared_paths(params, inspect.signature(member).parameters)
     if missing := sorted(getattr(member, "__abstractmethods__", ())):
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
+
+    # The constructor gets only those injected values that it asks for.
     wanted = _injectable_names(member)
     injected = {"pretrained": name, **injected}
     supplied = {key: value for key, value in injected.items() if key in wanted}
@@ -460,9 +465,11 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
     except SettingError:
         raise
     except Exception as error:
+        # Only a failure of code that the experiment names in this way is reported as a wrong setting.
         if ":" not in name:
             raise
         raise SettingError(f"{kind} {name!r} cannot be made with {dict(params)} ({format_exception(error)})") from error
+
     if kind == "augmentation" and callable(part) and not callable(getattr(part, "width", None)):
         return of_function(kind, part)  # a transform in the style of torchvision
     return conformity.conforming(kind, name, part)

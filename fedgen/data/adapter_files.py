@@ -64,15 +64,19 @@ def read_adapter(name: str | None) -> Adapter | None:
     """Read the plain LoRA adapter that `model.weights` names, or return None if it names other weights or none."""
     if name is None or (path := weights_file(name)).name != ADAPTER_WEIGHTS:
         return None
+
+    # The LoRA factors move from `tensors` to `halves`, whose keys are (layer, "A") and (layer, "B").
     tensors = {key.removeprefix(PREFIX): tensor.float() for key, tensor in read_weights(name).items()}
     matches = [match for key in tensors if (match := FACTOR.fullmatch(key))]
     halves = {(match[1], match[2] or match[3]): tensors.pop(match[0]) for match in matches}
+
     try:
         config = json.loads(path.with_name(ADAPTER_CONFIG).read_text("utf-8"))
         _check_plain_lora(config, name)
         classes = tuple(settings_in(str(path.parent), "card.json").get("classes", ()))
         factors = {layer: (halves[layer, "A"], halves[layer, "B"]) for layer, _ in halves}
         rank = int(config["r"])
+        # Rank-stabilised LoRA scales by alpha / sqrt(rank), which is (alpha * sqrt(rank)) / rank.
         alpha = float(config["lora_alpha"]) * (rank**0.5 if config.get("use_rslora") else 1)
     except SettingError:
         raise
@@ -83,12 +87,16 @@ def read_adapter(name: str | None) -> Adapter | None:
         ) from error
     if not factors:
         raise SettingError(f"model.weights = {name!r} has no LoRA matrices; name an adapter that peft has saved")
+
+    # If the configuration narrows its targets by other keys, only the factors show which layers are adapted.
     targets = config.get("target_modules")
     if not targets or config.get("layers_to_transform") is not None or config.get("exclude_modules"):
         targets = [*factors]
     elif not isinstance(targets, str):  # peft ignores names that the model lacks
         targets = [target for target in targets if any(f".{layer}".endswith(f".{target}") for layer in factors)]
     settings = AdapterSettings(rank, alpha, targets if isinstance(targets, str) else tuple(sorted(targets)))
+
+    # The remaining tensors get the names that they have in the base model.
     saved = {key.replace(".base_layer.", "."): tensor for key, tensor in tensors.items() if not COPY.search(key)}
     modules = config.get("modules_to_save") or ()
     trained = frozenset(key for key in saved if any(f".{module}." in f".{key}" for module in modules))

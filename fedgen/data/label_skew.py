@@ -97,6 +97,7 @@ class Domains(Partition):
             )
         if self.beta is not None and (labels.ndim > 1 or not np.issubdtype(labels.dtype, np.integer)):
             raise SettingError("data.partition 'domains': beta is skew of classes, which the data have none of")
+
         generator = generator if self.seed is None else np.random.default_rng(self.seed)
         domains = int(domain.max()) + 1
         if clients < domains:
@@ -104,9 +105,13 @@ class Domains(Partition):
                 f"data.partition 'domains': data.clients = {clients} is less than the {domains} domains; ask for at "
                 f"least {domains}"
             )
+
+        # owner[s] is each sample's client, or -1 if nobody takes it. shares[clients, classes] is p of the class
+        # docstring.
         owner = np.full(len(labels), -1)
         classes = 0 if self.beta is None else int(labels.max()) + 1
         shares = None if self.beta is None else generator.dirichlet([self.beta] * clients, classes).T
+
         for number in range(domains):
             holders = np.arange(number, clients, domains)
             samples = np.flatnonzero(domain == number)
@@ -115,6 +120,7 @@ class Domains(Partition):
                     f"data.partition 'domains': domain {number} has {len(samples)} training samples for "
                     f"{len(holders)} clients; lower data.clients or data.validation, or add samples of it"
                 )
+
             if shares is None:
                 # Files are often sorted by class, so consecutive samples would have few classes.
                 order = samples if self.in_file_order else generator.permutation(samples)
@@ -123,6 +129,7 @@ class Domains(Partition):
                 for label in range(classes):
                     _deal(owner, samples[labels[samples] == label], holders, shares[holders, label])
             _fill_empty_holders(owner, samples, holders, generator)
+
         return [np.flatnonzero(owner == client) for client in range(clients)]
 
     def owned(self, dataset: Dataset, folder: Path) -> Ownership | None:

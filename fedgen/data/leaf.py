@@ -72,6 +72,8 @@ class Leaf(Source):
                 f"{path}: samples of test are {test.x.dtype}{list(test.x.shape[1:])}, and those of train "
                 f"{training.x.dtype}{list(training.x.shape[1:])}; expected one form"
             )
+
+        # LEAF's users are the clients. `dataset` binds the arguments that texts and numbers have in common.
         clients, client = owners_as_read(self.reading, name_indices(training.users), training.users)
         remarks = note_unused(path.name, "files, folders and fields", unused)
         dataset = partial(
@@ -83,10 +85,13 @@ class Leaf(Source):
             remarks=remarks,
             test_origin=repr(f"{path.name}/test"),
         )
+
+        # The samples are strings, as in LEAF's Shakespeare, where the task is to predict the next character.
         if training.x.dtype.kind == "U":
             characters, parts = _characters(path, training, test)
             (x, y), (test_x, test_y) = parts
             return dataset(x, y, test_x, test_y, characters, kind="tokens")
+
         labels = training.y, test.y
         classes, (y, test_y) = labels_as_read(self.reading, checked_class_indices(*labels, str(path)), *labels)
         x, test_x = map(_numbers, single(training.x, test.x, reading=self.reading))

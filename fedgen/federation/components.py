@@ -121,27 +121,35 @@ class Components:
     ) -> None:
         if is_pretrained(unresolved.model) and not is_planning():
             check_combinations(unresolved)  # refuses conflicting settings before the weights are downloaded
+
         unresolved = with_label_numbers(with_attacker_numbers(unresolved, self.owners), example_data)
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
         self.custom_components = custom_parts(unresolved)
         forget_used()  # clears the record of the settings that an earlier run in this process has used
         self.streams = Streams(unresolved.experiment.seed)
+
         with reporting_conflicts(unresolved, built=self):  # if building fails, conflicting settings may be the cause
+            # The model and its learner come first, as the method is built from them.
             PROMPT_FINDINGS.update(probe.prompts if probe else {})
             unresolved = with_shift_units(unresolved, example_data, probe, on_host)
             method_class = registry.declared_class("method", unresolved.training.effective_method.name)
             self.method_traits: Traits = method_class.traits
             model = self._build_and_probe_model(unresolved, example_data, probe, on_host)
             self._add_learner(unresolved, model, example_data, counts, on_host)
+
             self.participants: Participants = Participants(self.experiment, counts, self.streams)
             self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
             self._add_compressor(unresolved)
+
+            # The method resolves some "auto" settings. One that chooses its own learning rate gets the optimiser back
+            # as the user wrote it.
             self.method: Method = build_method(unresolved, self.run_info, self.learner, counts)
             self.experiment = resolve_method_parameters(self.experiment, self.method, self.method_traits.resolves)
             if self.method.chooses_lr:
                 self.experiment = with_values(self.experiment, training={"optimizer": unresolved.training.optimizer})
             self.function_setup = function_setup(unresolved, method_class, self.method, self.learner, counts)
+
             self._add_rule(unresolved)
             self._add_privacy_mechanism(unresolved, counts)
             self._add_attack(unresolved, counts)

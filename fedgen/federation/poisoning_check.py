@@ -27,12 +27,16 @@ def poison_mixes_clients(components: Components, block: Block, part_of: Callable
         return False
     if is_debugging():  # which makes no trial
         return True
+
+    # Poison the whole block, and cut its inputs and its targets into one piece per client.
     mask = byzantine.to(block.start.device)
     poisoned_block = attack.poison(block, mask)
     sample_indices = poisoned_block.samples.index[poisoned_block.mask]
     x_and_y_by_client = [
         part.split(poisoned_block.counts.tolist()) for part in poisoned_block.samples.take(sample_indices)
     ]
+
+    # Poison each Byzantine client again in a block of its own, and compare.
     for row in byzantine.nonzero().flatten().tolist():
         poisoned_alone = attack.poison(part_of(block, torch.tensor([row])), mask[row, None])
         samples = poisoned_alone.samples.take(poisoned_alone.samples.index[poisoned_alone.mask])

@@ -183,6 +183,9 @@ def concat_tables(first: CellTable, second: CellTable, needed: Sequence[str]) ->
             f"{second.places[0][0]} has no column {lacking[0]!r}, which {first.places[0][0]} has; give both the same "
             "columns"
         )
+
+    # A column may omit its unit in one table, if its type is the same in both. The exception is "%", as plain numbers
+    # could be fractions as well as percentages.
     for name in (second.units.keys() | first.units.keys()) & first.columns.keys() & second.columns.keys():
         units = first.units.get(name, ""), second.units.get(name, "")
         alike = first.kinds.get(name) == second.kinds.get(name)
@@ -191,6 +194,7 @@ def concat_tables(first: CellTable, second: CellTable, needed: Sequence[str]) ->
                 f"column {name!r} is in {units[0] or 'plain numbers'} in {first.places[0][0]}, and in "
                 f"{units[1] or 'plain numbers'} in {second.places[0][0]}; give both one unit"
             )
+
     absent = [""] * len(second.places)
     columns = {name: [*cells, *second.columns.get(name, absent)] for name, cells in first.columns.items()}
     places = [*first.places, *second.places]

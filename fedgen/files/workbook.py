@@ -84,7 +84,10 @@ def _open_workbook(file: Path) -> Iterator[Any]:
         openpyxl = import_module("openpyxl")
     except ImportError as error:
         raise SettingError(f"{file} is an Excel workbook, and {NEEDED}") from error
+
+    # The handlers below also cover the caller's block, since a read-only workbook is parsed only while it is read.
     try:
+        # A workbook is a zip archive, and the limit applies to its unpacked size.
         with ZipFile(file) as archive:
             size = sum(entry.file_size for entry in archive.infolist())
         if size > MOST_BYTES:
@@ -92,6 +95,7 @@ def _open_workbook(file: Path) -> Iterator[Any]:
                 f"{file} holds more than {MOST_BYTES >> 30} GiB, which is all that is read; save it as Parquet, or in "
                 "parts"
             )
+
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about unsupported features, such as data validation
             book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)

@@ -155,9 +155,14 @@ class Lora(Subset):
         as_peft = is_hugging_face and not self.legacy
         parameters = dict(module.named_parameters())
         layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in parameters}
+
+        # The head is trained whole and gets no adapter. A language model's output layer does not count as a head.
         head = self.find_last_layer(module)
         vocabulary = set() if self.legacy else vocabulary_parameters(module) & head
         head = head - vocabulary
+
+        # `usual` are the matrices that patterns select by default. peft adapts fewer kinds, and trains more layers
+        # whole.
         matrices = {name for name, each in parameters.items() if each.dim() > 1}
         usual = matrices - vocabulary
         if as_peft:
@@ -171,9 +176,13 @@ class Lora(Subset):
                 "model.trained 'lora': no weight beside the last layer gets an adapter; set model.trained = \"head\", "
                 "or give other patterns"
             )
+
         train_only(module, head)
         weights = [(weight, layers[name]) for name, weight in parameters.items() if name in chosen]
         _adapt(module, {id(weight): self._adapter(weight, layer, as_peft) for weight, layer in weights})
+
+        # Convolutions apply the two factors in turn, which is faster than adding them to the kernel. torch gives each
+        # parametrised layer a subclass of its own, so replacing `forward` affects no other layer.
         if as_peft and not self.merged_convolutions:
             for _, layer in weights:
                 if type(layer).__base__ is nn.Conv2d and layer.groups == 1 and is_parametrized(layer, "weight"):

@@ -71,6 +71,7 @@ class Preset:
         chosen = federation.server_optimizer
         if federation.mode != "star":
             yield f'{method} needs a server, but federation.mode = "{federation.mode}"; write training.method = "sgd"'
+
         if self.proximal and not training.proximal:
             yield f"{method} needs the weight mu of its proximal term; set training.proximal above 0, such as 0.01"
         if training.proximal and not self.proximal:
@@ -78,6 +79,8 @@ class Preset:
                 f"{method} has no proximal term, but training.proximal = {training.proximal:g}; remove that key, "
                 f"{otherwise}"
             )
+
+        # Momentum is compared only if the server optimiser is the right one.
         momentum = chosen.params.get("momentum")
         if chosen.name != self.server_optimizer:
             yield (
@@ -91,6 +94,7 @@ class Preset:
                 f"{method} has no server momentum, but {SERVER_OPTIMIZER}.momentum = {momentum:g}; remove that key, "
                 f"{otherwise}"
             )
+
         if self.private and (privacy.epsilon is None or privacy.per_sample):
             yield (
                 f"{method} needs client-level differential privacy; set privacy.epsilon, and leave privacy.unit at "

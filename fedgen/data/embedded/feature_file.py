@@ -64,19 +64,26 @@ class Features(Source):
                 f"data.dataset 'features': {path} has x_train {x.shape} and x_test {test_x.shape}; expected [s, d] and "
                 "[t, d]"
             )
+
+        # The test samples are scaled by the factor of the training samples, which `scaling` records for new inputs.
         scaling = None
         if self.norm is not None:
             factor = float(self.norm / np.linalg.norm(x, axis=1).mean())
             scaling = Scaling(torch.zeros(x.shape[1]), torch.full((x.shape[1],), 1 / factor))
             x, test_x = scale_to_norm(x, self.norm), scale_to_norm(test_x, self.norm, like=x)
+
         kind, classes, (y, test_y) = _targets(path, arrays, self.reading)
         owner = arrays.get("client_train")
         clients, client = owners_as_read(self.reading, owners(owner, len(x), str(path)), owner)
+
+        # Domains count only if both splits have them.
         domains: tuple[str, ...] = ()
         domain = test_domain = None
         if "domain_train" in arrays and "domain_test" in arrays:
             both = arrays["domain_train"], arrays["domain_test"]
             domains, (domain, test_domain) = labels_as_read(self.reading, class_indices(*both), *both)
+
+        # The user is told of arrays that have no effect. `classes` names only multiple labels and tokens.
         unused = {"domain_train", "domain_test"} if domain is None else set()
         unused |= {"classes"} if kind in ("classes", "numbers") else set()
         return Dataset(

@@ -63,9 +63,12 @@ class OwnSequences(Source):
         if "x_test" in arrays and ("y_train" in arrays) != ("y_test" in arrays):
             raise SettingError(f"{path} has only one of y_train and y_test; add the other, or leave both out")
         arrays = with_test_part(arrays, self.test, arrays.get("y_train"), str(path), self.reading)
+
         x, test_x = parts = [_as_token_ids(arrays[name], f"{path}: {name}") for name in ("x_train", "x_test")]
         if x.ndim != 2 or x.shape[1:] != test_x.shape[1:]:
             raise SettingError(f"{path} has x_train {x.shape} and x_test {test_x.shape}; expected [s, t] with one t")
+
+        # Without given targets, the task is to predict the next token.
         if "y_train" in arrays:
             targets = [arrays[name] for name in ("y_train", "y_test")]
         else:
@@ -73,8 +76,11 @@ class OwnSequences(Source):
                 _next_tokens(part, filled)
                 for part, filled in zip(parts, self._padding_masks(path, arrays), strict=True)
             ]
+
         owner = arrays.get("client_train")
         clients, client = owners_as_read(self.reading, owners(owner, len(x), str(path)), owner)
+
+        # Targets y[s] classify whole sequences, and targets y[s, t] are tokens.
         tokens = token_names(arrays.get("tokens"), parts, str(path))
         if targets[0].ndim < 2:
             known = checked_class_indices(targets[0], targets[1], str(path))
@@ -82,6 +88,8 @@ class OwnSequences(Source):
         else:
             classes = tokens
             y, test_y = (torch.from_numpy(_as_token_ids(each, f"{path}: y")) for each in targets)
+
+        # Lengths serve only to derive next-token targets, and are otherwise reported as unused.
         has_lengths = "y_train" not in arrays and {*LENGTHS} <= arrays.keys()
         return Dataset(
             name=path.stem,

@@ -64,6 +64,7 @@ class ClassLists:
 
     def join(self, parts: Sequence[Array]) -> tuple[Names, list[Array], tuple[str, ...]]:
         """Return common class names, the targets of each pool of `Splits` as indices into them, and remarks."""
+        # No label needs a new number if each list is a prefix of the longest one, perhaps in another spelling.
         longest = self.longest
         if all(names == longest[: len(names)] for names in self.lists):
             return longest, [*parts], ()
@@ -73,12 +74,17 @@ class ClassLists:
             return (), [*parts], ()
         if parts[0][0].size > 1:
             self.check_agree("masks and tokens are not renumbered")
+
+        # `places` says which list each label refers to. A label beyond its list shows that the labels are no indices
+        # into these lists. `VOID` is exempt, as it marks what is not scored.
         places = [self._places(self.splits.pool(number), len(y)).reshape(y.shape) for number, y in enumerate(parts)]
         sizes = np.array([len(names) or np.inf for names in self.lists])
         if any(((y >= sizes[own]) & (y != VOID)).any() for y, own in zip(parts, places, strict=True)):
             return (), [*parts], (f"{self._difference()}, but their labels exceed these lists, and stay as they are",)
         if () in self.lists:
             self.check_agree("another one declares none")
+
+        # `table` concatenates the new numbers of all lists: the label y of list k becomes table[starts[k] + y].
         names = self._union()
         numbers = {name: number for number, name in enumerate(names)}
         table = np.array([numbers[name] for own in self.lists for name in own])
@@ -87,6 +93,7 @@ class ClassLists:
         for y, own in zip(joined, places, strict=True):
             is_class = (y >= 0) & (y < sizes[own])
             y[is_class] = table[(starts[own] + y)[is_class]]
+
         remark = f"{self._difference()}; they are joined by name, and numbered from 0 as {_list(names)}"
         return names, joined, (remark, *note_similar_classes(names), *warn_of_unrelated_classes(self.lists))
 

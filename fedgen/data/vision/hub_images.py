@@ -98,12 +98,17 @@ class HubImages(Source):
     reading: Annotated[LaterReading, Since("0.9", before=2, where=conditions.may_bring_outputs)] = 3
 
     def load(self, folder: Path) -> Dataset:
+        # Rows without a label are left out. The label column then decides which images are read, so it is added to the
+        # revision that identifies them.
         revision, all_rows = self._open()
         label = self._label_column(all_rows[self.train])
         is_labelled = {split: self._find_labelled(split, table, label) for split, table in all_rows.items()}
         splits = {split: _select_rows(table, is_labelled[split]) for split, table in all_rows.items()}
         are_all_labelled = all(of_split.all() for of_split in is_labelled.values())
         reader = self._reader(revision if are_all_labelled else f"{revision}, labelled by {label}", splits)
+
+        # These columns have the rows of the training split, followed by those of the test split. The test split's
+        # clients are used only if every row has one.
         labels = self._values(splits, label)
         domain = self.domain or ("domain" if "domain" in splits[self.train].features else None)
         domains = None if domain is None else self._names(splits, "domain", domain)
@@ -112,6 +117,8 @@ class HubImages(Source):
         )
         with_owners = splits if has_test_owners else {self.train: splits[self.train]}
         owners = None if self.client is None else self._names(with_owners, "client", self.client)
+
+        # Without a test split, one is drawn from each class of each domain.
         if len(splits) > 1:
             is_test = np.arange(len(labels)) >= len(splits[self.train])
         else:
@@ -119,6 +126,7 @@ class HubImages(Source):
             share = self.test if isinstance(self.test, float) else TEST_SHARE
             is_test = draw_test_mask(share, strata, self._where, [] if owners is None else [owners])
         classes, (y, test_y) = self._classes(splits[self.train].features[label], labels[~is_test], labels[is_test])
+
         images = reader.scan_all(Path(self.pretrained))
         training, test = (torch.from_numpy(np.flatnonzero(part)) for part in (~is_test, is_test))
         x, test_x = (samples_of(images, part, reader.content) for part in (training, test))
@@ -126,6 +134,8 @@ class HubImages(Source):
         intake = ImageInputReader((channels, height, width), self.size is not None, READING)
         places = None if len(splits) > 1 else Places(training.numpy(), len(is_test))
         dataset = Dataset(Path(self.pretrained).name, x, y, test_x, test_y, classes, intake=intake, places=places)
+
+        # Add what only some data sets have: domains, clients and declared class names.
         if domains is not None:
             names, numbers = name_indices(domains)
             dataset = replace(dataset, domains=names, domain=numbers[training], test_domain=numbers[test])
@@ -135,6 +145,7 @@ class HubImages(Source):
             dataset = replace(dataset, clients=names, client=numbers, test_owner=test_owner)
         if _has_names(splits[self.train].features[label]) and ReadingRules(self.reading).follows_hub_class_labels:
             dataset = replace(dataset, label_names=classes, has_declared_order=True)
+
         remarks = [
             warning
             for split, of_split in is_labelled.items()

@@ -113,12 +113,15 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
             f"data.clients = {clients} is more than the {len(training)} training samples of {dataset.name!r}; "
             f"lower data.clients or data.validation{list_advice if dataset.kind == 'custom' else ''}"
         )
+
+    # Beyond labels, clients and a generator, a partition gets only the arguments that its `split` names.
     partition = _build_partition(experiment)
     generator = np.random.default_rng(streams.seed_for("partition"))
     arguments = inspect.signature(partition.split).parameters
     if "x" in arguments and dataset.kind == "custom":
         raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
     offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
+
     try:
         labels = _partition_labels(experiment, partition, dataset)[training].numpy()
         split: Any = partition.split(labels, clients, generator, **offered)
@@ -129,13 +132,17 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
         kind = ClientCountError if isinstance(error, ClientCountError) else SettingError
         raise kind(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
     except Exception as error:
+        # The failure of a built-in partition is a bug in fedgen, and not a wrong setting.
         if not names_custom_code(name):
             raise
         raise SettingError(f"data.partition {name!r} failed ({format_exception(error)})") from error
+
     problem = _shards_problem(shards, clients, len(training))
     if problem:
         kind = SettingError if len(shards) == clients else ClientCountError
         raise kind(f"data.partition {name!r}: {problem}")
+
+    # The partition has numbered the samples within `training`. The result has their indices in the data set.
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
 
 

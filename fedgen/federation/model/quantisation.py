@@ -79,6 +79,7 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
 
 def mark_quantised(section: ModelSection, module: nn.Module) -> None:
     """Mark the frozen linear layers for `model.quantisation`. Raises SettingError if a quantised one is trained."""
+    # Layers that the model's files have in 4 bits are marked already, and only need to be frozen.
     quantised_in_files = quantised_layers(module)
     if quantised_in_files:
         trained = [path for path, layer in quantised_in_files.items() if base_weight(layer).requires_grad]
@@ -88,6 +89,7 @@ def mark_quantised(section: ModelSection, module: nn.Module) -> None:
                 f'{section.name!r} has quantised to 4 bits; set model.trained = "lora", or name the unquantised model'
             )
         return
+
     if section.quantisation is None:
         return
     setting = f'model.quantisation = "{section.quantisation}"'
@@ -97,6 +99,7 @@ def mark_quantised(section: ModelSection, module: nn.Module) -> None:
             f"{setting}: bitsandbytes cannot quantise fused experts such as {experts[0]!r}, which are most of the "
             'model; leave quantisation out, and set model.frozen_dtype = "bfloat16"'
         )
+
     frozen = [layer for layer in quantisable_layers(module).values() if not base_weight(layer).requires_grad]
     if not frozen:
         raise SettingError(

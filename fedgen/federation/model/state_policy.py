@@ -43,6 +43,8 @@ def _with_named_tensors(section: ModelSection, policy: StatePolicy, model: Model
         )
     if is_custom and model.shared_weights is None:
         return policy
+
+    # fedgen wraps a model of transformers in a module of its own, whose prefix the user's patterns may lack.
     module = model.skeleton
     policy = replace(
         policy,
@@ -51,6 +53,8 @@ def _with_named_tensors(section: ModelSection, policy: StatePolicy, model: Model
     )
     if is_custom:
         return policy
+
+    # The patterns for a pretrained model are checked at once, against its skeleton.
     policy.check_patterns(module)
     changing = [*policy.aggregated_names(module), *policy.local_names(module)]
     quantised = {id(base_weight(layer)) for layer in quantised_layers(module).values()}

@@ -24,10 +24,13 @@ from fedgen.streams import Streams
 
 def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors, where: str) -> nn.Module:
     """Build the module in evaluation mode from `tensors`, read from `where`. Missing ones keep their initial values."""
+    # If the file has only the trained tensors, the model supplies the others.
     if experiment.model.save_trained_only:
         model = model_without_measures(experiment, example_data, Streams(experiment.experiment.seed))
         if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
             tensors = model.state_dict(model.layout.flatten(tensors))
+
+    # The run's seed gives missing tensors the initial values that they had in the run.
     with isolated_rng():
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         maker = build_module_factory(experiment, example_data, mapped=True)
@@ -37,6 +40,7 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         module = _adopt_tensors(unpack(module), tensors).float()
     if isinstance(maker, MadeAhead):  # `Module.cpu` would leave the scales of quantised weights on their GPU
         module = copy_module(module, converted_weights(module, module.parameters(), torch.Tensor.cpu))
+
     try:
         tensors = load_4_bit_weights(without_wrapper(module), tensors)
         unexpected = module.load_state_dict(tensors, strict=False).unexpected_keys
@@ -45,6 +49,7 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         raise SettingError(f"{where} does not fit the model {experiment.model.name!r} ({why})") from error
     if unexpected:
         raise SettingError(f"{where} has {unexpected[0]!r}, which the model {experiment.model.name!r} does not have")
+
     for part in module.modules():
         if isinstance(part, nn.DataParallel):
             part.device_ids = []  # it then works on any device

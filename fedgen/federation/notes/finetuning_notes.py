@@ -129,12 +129,15 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     """Warn if the head in `model.weights` does not fit the classes of the data; say if it names none."""
     module = model.skeleton
     subject = f"the head of model.weights = {weights!r}"
+
     adapter = read_adapter(weights)
     if adapter is None:  # the file has plain weights
         tensors = without_prefix(read_weights(weights), module.state_dict())
         if find_mismatched_head(module, model.find_last_layer, tensors):
             yield Topic.HEAD.warning(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD_REMEDY}")
         return
+
+    # An adapter needs a note only if it brings the head of a classifier.
     assert isinstance(module, Pretrained)
     config = module.model.config
     if isinstance(module, LanguageModel):
@@ -143,6 +146,8 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     adapter_has_head = f"{head_name}.weight" in adapter.saved
     if not adapter_has_head:
         return
+
+    # Only fedgen's exports record their classes. The order of any other head cannot be checked.
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
         yield (

@@ -17,10 +17,14 @@ def sample_order_note(federation: Federation) -> str:
     partition = experiment.data.partition.name
     if dataset.file_order is None or partition not in ("file", "indices"):
         return ""
+
+    # `recorded` is the order that a run stored with the lists: SORTED, the digest of a file's order, or "" if unknown.
+    # `order` is the file's order if this run counts in it, and None if it counts the sorted samples.
     recorded = order_of_lists(experiment)
     order = counted_file_order(experiment, dataset)
     counted = f"the lists of data.partition count the samples of {dataset.name!r}"
     is_from_load_data = partition == "indices" and dataset.file_order.digest in RETURNED_ORDERS
+
     if order is None and is_from_load_data:
         return Topic.SAMPLE_ORDER.warning(
             f"{counted} in sorted order, as this run has data.legacy_order, but fedgen.load_data has returned them in "
@@ -29,6 +33,8 @@ def sample_order_note(federation: Federation) -> str:
     if order is None:
         why = "an earlier version wrote them" if recorded == SORTED else "data.legacy_order is set"
         return Note(f"{counted} in sorted order, as {why}", Topic.SAMPLE_ORDER)
+
+    # This run counts in the order of the file. That needs no note if the lists are known to do the same.
     if recorded == order.digest or is_from_load_data:
         return ""
     if recorded:
@@ -36,6 +42,8 @@ def sample_order_note(federation: Federation) -> str:
             f"{counted} in the order of its file, and the run that wrote them had a file in another order, so they "
             "select other samples; use the data file of that run"
         )
+
+    # The origin of the lists is unknown, so the note names the likeliest mismatch.
     if not order.may_be_published:
         return Topic.SAMPLE_ORDER.warning(
             f"{counted} in the order of its file, which is not the publisher's order. Published lists, such as those "

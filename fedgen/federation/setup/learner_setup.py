@@ -48,6 +48,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     module_changes_itself = not model.changes_only_weights
     if device != HOST and not has_gradients and not module_changes_itself:
         model = with_single_module(model)  # keeps one module on the GPU instead of two
+
     server_choice = experiment.federation.server_optimizer
     rounds = experiment.federation.rounds
     local_optimizer = client_optimizer(experiment, model, engine)
@@ -69,6 +70,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
         fit=load_fit(experiment),
         drop_last=training.drop_last,
     )
+
     server_optimizer = registry.build(
         "server_optimizer", server_choice.name, server_choice.params, planned_rounds=rounds
     )

@@ -164,13 +164,17 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
     """Return the result of `compute_loss` in training or evaluation mode. Raises SettingError if it fails."""
     differentiates = training and model.has_gradients
     advice = "" if training else TEST_LOOP_ADVICE
+
     with model.trial_module() as module, isolated_rng(), torch.set_grad_enabled(differentiates):
         seed_rng(model.seed)
+
+        # The batch is first collated on its own, so that a failure there is not blamed on `compute_loss`.
         try:
             task.batch(x, y)
         except Exception as error:
             remedy = "" if task.collate else "; name a function from a list of samples to a batch as data.collate"
             raise SettingError(f"{len(y)} samples cannot be collated ({format_exception(error)}){remedy}") from error
+
         try:
             result = task(module.train(training), x, y)
         except FedgenError as error:
@@ -183,6 +187,7 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
                 f"training.compute_loss failed on a batch of {len(y)} samples in {mode} ({format_exception(error)})"
                 f"{advice}"
             ) from error
+
     if differentiates and not result["loss"].requires_grad:
         raise SettingError(
             "training.compute_loss returns a loss without a gradient; compute it with the model that it is given, and "

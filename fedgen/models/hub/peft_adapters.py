@@ -132,6 +132,8 @@ def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tu
         offsets = {name: each.unit * each.shift for name, each in shifts.items()}
         head = [name for name in trained if not name.endswith(".shift")]
         return _with_saved_modules(module, *_bias_adapter(module.model, offsets), shifts, head)
+
+    # Embeddings and transposed layers store their weight as [inputs, outputs], so their factors swap and transpose.
     adapted = {name: lora for name, layer in layers.items() if (lora := _low_rank_of(layer)) is not None}
     tensors: Tensors = {}
     for name, lora in adapted.items():
@@ -141,11 +143,14 @@ def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tu
         elif is_transposed(layer):
             tensors |= {f"{name}.lora_A.weight": lora.b.T, f"{name}.lora_B.weight": lora.a.T}
         elif is_ordinary(layer) and getattr(layer, "groups", 1) == 1:
+            # For a convolution, peft's A has the layer's kernel size, and its B has a kernel of size 1.
             inner = layer.parametrizations.weight.original.shape[1:]
             tensors[f"{name}.lora_A.weight"] = lora.a.view(-1, *inner)
             tensors[f"{name}.lora_B.weight"] = lora.b.view(*lora.b.shape, *[1] * (len(inner) - 1))
         else:
             _unrepresentable(f"an adapter on {name!r}")
+
+    # peft scales by alpha / rank. If the given alpha does not yield the adapters' scale, it is derived from that.
     if len(ranks := {len(lora.a) for lora in adapted.values()}) != 1:
         _unrepresentable("adapters whose rank differs between layers")
     rank = ranks.pop()

@@ -83,7 +83,8 @@ def _trace_output(
     """Find the parameters of the layer nearest to the output in the traced graph; none if the trial on x fails."""
     if x is None:
         return set()
-    layers: dict[Node, str] = {}
+
+    layers: dict[Node, str] = {}  # a node of the graph -> the path of the layer whose output it is
 
     def make_hook(path: str) -> Callable[[nn.Module, object, object], None]:
         def note(layer: nn.Module, inputs: object, outputs: object) -> None:
@@ -93,12 +94,14 @@ def _trace_output(
 
         return note
 
+    # Run a copy of the module. Every weight requires a gradient there, so that frozen layers are in the graph too.
     try:
         tried = copy(module).eval()  # running it may change what it remembers
         device = next(tried.parameters()).device
         for parameter in tried.parameters():
             parameter.requires_grad_(parameter.is_floating_point())
         for path, layer in tried.named_modules():
+            # Only layers that hold all their parameters themselves count, and not the containers around them.
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
         on_host = cuda_as_host(device == HOST and copy is not fake_copy)
@@ -107,10 +110,12 @@ def _trace_output(
     except Exception:  # other checks say what is wrong with it
         raise_if_bug()
         return set()
+
+    # Search the graph breadth first, from the outputs backwards, until a level has a layer's output or a parameter.
     owners = {id(parameter): name.rpartition(".")[0] for name, parameter in tried.named_parameters()}
     level: set[Node | None] = {tracer.node_of(tensor) for tensor in _tensors(outputs)}
     seen = set[Node | None]({None})
-    while level := level - seen:  # as far from the output, one step at a time
+    while level := level - seen:
         last = {layers[node] for node in level if node in layers}
         parameters = {id(getattr(node, "variable", None)) for node in level}  # in which the graph ends here
         last |= {owners[parameter] for parameter in parameters if parameter in owners}

@@ -129,6 +129,8 @@ def code_column(table: CellTable, column: DeclaredColumn, empty: Collection[str]
     report_reading(table.places[0][0].name, f"{len(cells):,} rows, column {column.name!r}")
     if (numbers := _parse_unconstrained(table, column, empty)) is not None:
         return CodedColumn(column, numbers)
+
+    # Each distinct cell is parsed once. A cell that the schema objects to may still get a value, by `column.outside`.
     parse = parser_of(column, empty)
     known: dict[str, float] = {}
     undeclared = set[str]()
@@ -136,6 +138,7 @@ def code_column(table: CellTable, column: DeclaredColumn, empty: Collection[str]
     for cell in dict.fromkeys(cells):  # in the order of the rows
         value, objection = parse(cell)
         if (objection and column.outside == "refuse") or value is None:
+            # Finding the row takes a pass over the column, so it is done only for the errors that are shown.
             place = table.place(cells.index(cell)) if len(errors.lines) < MOST_SHOWN else ""
             errors.lines.append(
                 f"{place}: column {column.name!r} has {_format_cell(cell, column)!r}, and {schema} {objection}"
@@ -145,6 +148,7 @@ def code_column(table: CellTable, column: DeclaredColumn, empty: Collection[str]
         if objection:
             undeclared.add(cell)
     errors.check()
+
     values = np.fromiter(map(known.__getitem__, cells), np.float64, len(cells))
     missing = np.isnan(values)
     if column.missing == "refuse" and missing.any():

@@ -113,9 +113,13 @@ class NotationKind(ColumnKind):
         formats = dict(table.formats)
         no_answers = dict(table.no_answers)
         warnings = [*table.warnings]
+
         for name in names:
             distinct = table.cells_with_value(name, hints.empty)
             numbers, unit = self.numbers(table, name, distinct, hints)
+
+            # Missing-value codes (sentinels), such as placeholder dates, are recorded and not converted. Those of a
+            # related table count here too. Cells that the user replaces with `same` are exempt from both checks.
             if numbers and hints.reader.extra_checks:
                 replaced = {*map(reading, hints.same.get(name, ()))}
                 earlier_sentinels = {} if hints.like is None else hints.like.no_answers
@@ -127,12 +131,15 @@ class NotationKind(ColumnKind):
                     cell for cell in self.implausible(name, numbers, unit) if reading(cell) not in replaced
                 ]:
                     warnings.insert(0, _future_date_remark(name, implausible, columns[name]))
+
+            # `numbers` is empty for a column of another type, which stays as it is.
             if numbers:
                 written = {cell: repr(value) for cell, value in numbers.items()}
                 columns[name] = [written.get(cell, cell) for cell in columns[name]]
                 units[name] = unit
                 kinds[name] = self.name
                 formats[name] = self.format(name, distinct)
+
         return replace(
             table,
             columns=columns,

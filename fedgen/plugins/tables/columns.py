@@ -129,6 +129,7 @@ def are_plain(cells: Collection[str]) -> bool:
 
 def plain_numbers(table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
     """Convert the numbers of the named columns to Python literals, or fail at an ambiguous decimal mark."""
+    # First collect the decimal marks of the unambiguous columns. They help to decide cells such as "1,234" in others.
     numerals_by_column: dict[str, Numerals] = {}
     marks: dict[str, Mark] = {}
     for name in names:
@@ -143,6 +144,8 @@ def plain_numbers(table: CellTable, names: Iterable[str], hints: ReadingHints) -
     known = _decimal_mark_of_file(table, marks, hints)
     if not numerals_by_column:
         return replace(table, decimal=known, marks=marks)
+
+    # Then rewrite the columns that are not Python literals yet, and record their units and notation.
     columns = dict(table.columns)
     units = {name: numerals.unit for name, numerals in numerals_by_column.items() if numerals.unit}
     forms = {}
@@ -157,6 +160,7 @@ def plain_numbers(table: CellTable, names: Iterable[str], hints: ReadingHints) -
             forms[name] = _number_form(next(iter(numerals.readings.values())), units[name])
         if bounds := {cell: read[cell] for cell in numerals.bounds & read.keys()}:
             warnings.append(_censoring_remark(table, name, bounds))
+
     return replace(
         table,
         columns=columns,

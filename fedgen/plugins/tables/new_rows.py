@@ -198,23 +198,27 @@ class TableForm:
         distinct = dict.fromkeys(cells)
         parse = parser_of(column, self.empty)
         sentinels = new_sentinels(distinct.keys(), column) if READERS[self.reading].extra_checks else ()
+
+        # Each distinct cell is parsed once. An invalid one is an error, unless its rows are to be skipped.
         values: dict[str, float] = {}
         undeclared = set[str]()
         errors = ErrorCollector()
         for cell in distinct:
             value, objection = (nan, "") if cell in sentinels else parse(cell)
             refused = value is None or (bool(objection) and column.outside == "refuse")
-            is_missing = not refused and value != value and column.missing == "refuse"
+            is_missing = not refused and value != value and column.missing == "refuse"  # only NaN differs from itself
             if (refused or is_missing) and not skip:
                 in_full = len(errors.lines) < MOST_SHOWN
                 problem = (
                     _describe_invalid(table, original, column, cell, is_missing, cell in sentinels) if in_full else cell
                 )
                 errors.lines.append(f"{problem}{instead}")
-            values[cell] = inf if refused or value is None else float(value)
+            values[cell] = inf if refused or value is None else float(value)  # inf marks the rows to skip
             if objection and not refused:
                 undeclared.add(cell)
         errors.check()
+
+        # Tell the user of cells that were accepted, but perhaps not read as they were meant.
         remarks = [undeclared_remark(column, cells, undeclared), _unit_remark(column, [values[cell] for cell in cells])]
         if column.kind == "number":
             remarks.append(_censoring_remark(original, column.name, READERS[self.reading]))

@@ -154,6 +154,7 @@ class DeclaredTable:
         return replace(self, declaration=declaration)._of(cells, column)
 
     def _of(self, cells: CellTable, column: str) -> Dataset:
+        # The schema file and the experiment together give the columns their roles.
         agreement = match_settings(self.settings, self.declaration, cells.columns)
         settings = replace(self.settings, kind=agreement.kind)
         table = self._with_numbers(cells, agreement)
@@ -162,6 +163,8 @@ class DeclaredTable:
             raise SettingError(
                 f"{self.declaration.path} declares no feature beside the label {agreement.label!r}; add one"
             )
+
+        # Test files are read like the training table, and their rows are appended to it.
         table, test = with_test_rows(
             table,
             agreement.test,
@@ -172,13 +175,18 @@ class DeclaredTable:
             self.test_files,
         )
         total = len(test)
+
         if settings.reader.extra_checks:
             check_sentinels(table, self.declaration, settings.empty)
             roles = without_constants(roles, self.declaration, settings)
+
+        # Encoding may drop rows, so a given test mask is narrowed to the rest, and a fraction is drawn only afterwards.
         rows = rows_of(table, self.declaration, roles, frozenset(settings.empty))
         known = agreement.test if isinstance(agreement.test, float) else test[rows.file_rows]
         lost = tuple(lost_owners(table, rows.table, roles, column, settings))
         test = test_rows(known, rows.labels, rows.table, roles, column, settings)
+
+        # Imputation comes after the split, as its values must come from the training rows alone.
         x, columns = impute_missing(rows.x, rows.schema.columns, ~test, settings.path)
         return dataset_of(
             replace(rows, x=x, schema=replace(rows.schema, columns=columns)),

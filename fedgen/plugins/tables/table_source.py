@@ -315,12 +315,16 @@ class OwnTable(Source):
     def _infer_dataset(self, table: CellTable, folder: Path, column: str, test_files: FileSplit | None) -> Dataset:
         """Assign roles, clean the rows, split off the test set and encode the features."""
         settings = self.settings
+
+        # 1. Assign the roles, and find the test rows if a column or files give them.
         roles = roles_of(table, settings) if self.rules.parses_table_cells else first_roles(table, settings)
         total = len(table.places)
         table, test = self._with_test_rows(folder, test_files, table, roles)
         if settings.reader.extra_checks:
             roles = without_blank_columns(table, roles, ~test, settings.empty)
             table = with_sentinels(table, roles, settings)
+
+        # 2. Drop the rows with missing values that will not be filled in.
         all_rows = table
         used_rows = usable_rows(table, roles, test, self.missing, settings.empty)
         dropped = len(test) - len(used_rows)
@@ -331,13 +335,18 @@ class OwnTable(Source):
             of_lost_classes += lost_classes(all_rows, table, roles.label, settings.empty)
         test_split = settings.share if settings.test is None else test
         if not self.rules.parses_table_cells:
+            # Stored runs of the first release keep their simpler encoding.
             return first_dataset(table, roles, test_split, settings)
+
+        # 3. Unify the spellings, and then draw the test set, so that each class is a single stratum.
         table = unify_categories(without_sentinels(table, settings.empty), roles, test, self.missing, settings.empty)
         no_and_yes: tuple[str, ...] = ()
         if settings.reader.extra_checks and roles.label not in roles.categorical:
             table, no_and_yes = unify_yes_no(table, roles.label)
         labels = self._labels(table, roles.label)
         test = test_rows(test_split, labels == no_and_yes[1] if no_and_yes else labels, table, roles, column, settings)
+
+        # 4. Encode the features and the labels. Imputed values come from the training rows alone.
         missing_policy = MissingValuePolicy(self.missing, settings.empty, ~test, settings.reader)
         x, used, declared = features(table, roles, self.name, missing_policy)
         classes: tuple[str, ...] = ()
@@ -353,12 +362,16 @@ class OwnTable(Source):
             if classes[::-1] == no_and_yes:  # "no" is class 0 in every language, as with a schema file
                 classes = no_and_yes
                 labels = 1 - labels
+
+        # 5. Point out categories that may be unparsed numbers, or misspellings of each other.
         inferred = [(name, described.categories) for name, described in used.items() if name not in roles.categorical]
         remarks += note_unparsed(inferred, settings.reader.extra_checks)
         categories_by_column = {name: described.categories for name, described in used.items()} | {roles.label: classes}
         if roles.client is not None:
             categories_by_column[roles.client] = tuple(table.distinct(roles.client))
         remarks += note_near_duplicates(categories_by_column.items())
+
+        # 6. Describe the columns, so that new rows can be read in the same way.
         schema = Schema(self._columns(table, roles, used, classes), dropped)
         kind = "category" if classes else "number"
         same = roles.same.get(roles.label, {})

@@ -58,18 +58,24 @@ def first_dataset(table: CellTable, roles: Roles, test: NDArray[np.bool_] | floa
     """Build the data set from complete rows. `test` is the test mask, or the fraction to draw."""
     name = Path(settings.path).stem
     x = np.concatenate([_feature(table.columns[name], name in roles.categorical) for name in roles.features], axis=1)
+
     cells = table.columns[roles.label]
     numeric = are_numbers(cells)
     if settings.kind == "numbers" and not numeric:
         raise SettingError(f"{name}: column {roles.label!r} has texts; expected numbers")
     labels: Array = np.array(cells, np.float64 if numeric else np.str_)
+
+    # A drawn test set is stratified by class. A regression has a single stratum.
     if isinstance(test, float):
         test = draw_test_mask(test, labels if settings.kind == "classes" else np.zeros(len(labels)), name)
+
     classes: tuple[str, ...] = ()
     if settings.kind == "numbers":
         targets: Array = labels.astype(np.float32)
     else:
         classes, targets = _encode_names(labels.astype(np.int64) if numeric else labels)
+
+    # Only training rows belong to clients.
     clients, client = (
         ((), None) if roles.client is None else _encode_names(np.array(table.columns[roles.client])[~test])
     )

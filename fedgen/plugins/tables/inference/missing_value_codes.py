@@ -144,6 +144,7 @@ def with_sentinels(table: CellTable, roles: Roles, settings: TableSettings) -> C
     empty = settings.empty
     if not empty:  # then every cell is a value
         return table
+
     for name in dict.fromkeys((*roles.features, roles.label)):
         cells = table.columns[name]
         if days := table.no_answers.get(name):
@@ -151,15 +152,20 @@ def with_sentinels(table: CellTable, roles: Roles, settings: TableSettings) -> C
             rows_by_remark[_remark(name, rows_by_day, "days", "one")] = sum(rows_by_day.values())
         if name in table.kinds or name in roles.categorical:
             continue
+
+        # Numbers that look like codes are suspects, unless the user has said with `same` what they stand for.
         replaced = {*map(reading, roles.same.get(name, ()))}
         distinct = table.cells_with_value(name, empty)
         suspects = find_sentinels(cells, empty, distinct, allows_gaps=True) if distinct & SENTINELS.keys() else {}
         sentinels = suspects = {mark: rows for mark, rows in suspects.items() if reading(mark) not in replaced}
+        # Some suspects keep their values: a 7, 8 or 9 beside answers that are not consecutive, and the class -1.
         if suspects and ReadingRules(settings.reading).needs_consecutive_answers:
             codes = find_sentinels(cells, empty, distinct).keys()
             classes = {-1.0} if name == roles.label and settings.kind == "classes" else set()
             sentinels = {mark: rows for mark, rows in suspects.items() if mark in codes and float(mark) not in classes}
             kept_codes[name] = [mark for mark in suspects if mark not in sentinels]
+
+        # Codes count as missing values, whereas an outlier only gets a remark.
         if sentinels:
             sentinels_by_column[name] = {*sentinels}
             outcome = "these rows are left out" if name == roles.label else ""
@@ -171,6 +177,7 @@ def with_sentinels(table: CellTable, roles: Roles, settings: TableSettings) -> C
                 f'missing-value code, set same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }}'
             )
             rows_by_remark[remark] = rows
+
     warnings = sorted(rows_by_remark, key=lambda remark: -rows_by_remark[remark])
     return replace(table, no_answers=sentinels_by_column, kept_codes=kept_codes, warnings=(*warnings, *table.warnings))
 
