@@ -74,19 +74,28 @@ def read_trace(
     """Read the devices of the first `clients` clients, which may have `names`. The run begins at `start_s`."""
     errors = ErrorCollector()
     content = read_text(path).content
-    only = re.match(r'\s*"?(\w+)"?[ \t]*[\r\n]', content)  # below a single name, commas mark decimals
-    rows = rows_of(content, path, text_column=only[1] if only and only[1].casefold() in PROPERTIES else None)[0]
+    single_name = re.match(r'\s*"?(\w+)"?[ \t]*[\r\n]', content)  # below a single name, commas mark decimals
+    only_column = single_name[1] if single_name and single_name[1].casefold() in PROPERTIES else None
+    rows, _ = rows_of(content, path, text_column=only_column)
     if len(rows) < 2:
         raise SettingError(f"{KEY}: {path} has no rows; expected a header such as client,step_s and a row per client")
     frame = extract_table(rows, True, path, errors)
     errors.check()
+
+    # Messages cite lines of the file, in which a title may precede the header.
     lines = np.array([line for line, _ in frame.rows])
     header = next((line for line, cells in rows if frame.names[-1] in map(str.strip, cells)), rows[0][0])
-    table, unused = _Table(path, lines, {}), []
-    for name, cells in zip(frame.names, zip(*(cells for _, cells in frame.rows), strict=True), strict=True):
+
+    # Keep the known columns. Units are not converted, so a row of units must name the expected ones.
+    table = _Table(path, lines, {})
+    unused = []
+    cells_by_column = zip(*(cells for _, cells in frame.rows), strict=True)
+    for name, cells in zip(frame.names, cells_by_column, strict=True):
         column = table.add(name, [*map(str.strip, cells)], header)
-        unused += [name] if name and not column else []
-        unit, allowed = frame.units.get(name), UNITS.get(column.rpartition("_")[2])
+        if name and not column:
+            unused.append(name)
+        unit = frame.units.get(name)
+        allowed = UNITS.get(column.rpartition("_")[2])
         if unit and allowed and unit.strip("[]() ").casefold() not in allowed:
             line = next(line for line, _ in rows if line > header)
             expected = "a fraction" if column == "availability" else f"a number in {allowed[0]}"
@@ -95,6 +104,8 @@ def read_trace(
         raise table.error(header, f"expected some of the columns {', '.join(PROPERTIES)}, or both {FROM} and {UNTIL}")
     if FROM in table.cells and "availability" in table.cells:
         raise table.error(header, f"availability and {FROM} both say when a client is online; keep one of them")
+
+    # Every client of the run needs a row. The rows of further clients only get a remark.
     numbers = table.numbers()
     owners = table.owners(names)
     if len(missing := np.setdiff1d(np.arange(clients), owners)):
@@ -109,26 +120,48 @@ def read_trace(
         name: table.by_client(name, numbers[name], owners)[:clients] for name in PROPERTIES if name in numbers
     }
     unused += [f"line {line}" for line in lines[owners >= clients]]
-    remarks = tuple(remark.replace(IS_SAMPLE, "") for remark in frame.remarks)
+    remarks = tuple(remark.replace(IS_SAMPLE, "") for remark in frame.remarks)  # a trace has no setting `every_row`
     remarks += note_unused(f"{KEY} {path.name}", "columns and rows", unused)
+
     if FROM not in numbers:
         return DeviceTrace(properties, None, remarks)
-    start, end = numbers[FROM], numbers[UNTIL]
-    given = ~(np.isnan(start) & np.isnan(end))
-    table.check(given & ~(start < end), UNTIL, f"a time after {FROM}")
-    used = given & (owners < clients)
-    first = float(start[used].min()) if used.any() else 0.0
-    origin = (first if first > YEAR_S else 0.0) if isinstance(start_s, str) else start_s
+    windows, window_remarks = _online_windows(table, numbers, owners, clients, period_s, start_s)
+    return DeviceTrace(properties, windows, remarks + window_remarks)
+
+
+def _online_windows(
+    table: _Table,
+    numbers: dict[str, Array],
+    owners: Array,
+    clients: int,
+    period_s: float | None,
+    start_s: float | Literal["auto"],
+) -> tuple[Array, tuple[str, ...]]:
+    """Return the windows float64[m, 3] of (client, from, until) in seconds since the run began, and remarks."""
+    start = numbers[FROM]
+    end = numbers[UNTIL]
+    has_window = ~(np.isnan(start) & np.isnan(end))
+    table.check(has_window & ~(start < end), UNTIL, f"a time after {FROM}")  # also refuses a single empty cell
+    is_used = has_window & (owners < clients)
+
+    # `origin` is the time in the trace at which the run begins.
+    first = float(start[is_used].min()) if is_used.any() else 0.0
+    automatic_origin = first if first > YEAR_S else 0.0
+    origin = automatic_origin if isinstance(start_s, str) else start_s
+    remarks: tuple[str, ...] = ()
     if start_s == "auto" and origin:
         table.check(start > 1e4 * YEAR_S, FROM, "seconds; divide Unix times in milliseconds by 1000")
         remarks += (f"{KEY} has timestamps, so the run begins with its first window, at {first:.0f}",)
-    if first > origin and len({*owners[used]}) == clients:
+    if first > origin and len({*owners[is_used]}) == clients:  # a client without a window would be online
         wait = f"no client is online in the first {first - origin:,.0f} s, which count as simulated time"
         remarks += (f"{KEY}: {wait}; virtual_time.trace_start_s = {first:.0f} skips them",)
-    start, end = start - origin, end - origin
-    table.check(used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {origin:.0f}")
+
+    start = start - origin
+    end = end - origin
+    table.check(is_used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {origin:.0f}")
     table.check(end > (period_s or np.inf), UNTIL, f"at most virtual_time.availability_period_s = {period_s}")
-    return DeviceTrace(properties, np.stack([owners, start.clip(min=0), end], axis=1)[used], remarks)
+    windows = np.stack([owners, start.clip(min=0), end], axis=1)
+    return windows[is_used], remarks
 
 
 @dataclass(frozen=True)

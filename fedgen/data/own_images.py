@@ -181,27 +181,34 @@ class OwnImages(Source):
         if test_folder is not None:
             listed = [listed[0], list_images(test_folder, self.reading)[-1]]
             remarks = remarks_on_images(test_folder, [[], listed[1]])
-        parts = len(listed) > 1
+        has_test_files = len(listed) > 1
+
         image_files = [image_file for part in listed for image_file in part]
         reader = ImageFiles([image_file.file for image_file in image_files], self.size, self.reading)
         images = reader.scan_all(path)
-        labels, domains = (np.array([image_file[place] for image_file in image_files]) for place in (1, 0))
-        kinds = np.array([f"{image_file.domain}/{image_file.label}" for image_file in image_files])
-        if parts:
-            test = np.arange(len(labels)) >= len(listed[0])
+        labels = np.array([image_file.label for image_file in image_files])
+        domains = np.array([image_file.domain for image_file in image_files])
+
+        # The test files follow the training files. Without any, a test set is drawn from each class of each domain.
+        strata = np.array([f"{image_file.domain}/{image_file.label}" for image_file in image_files])
+        if has_test_files:
+            is_test = np.arange(len(labels)) >= len(listed[0])
         else:
-            test = draw_test_mask(float(self.test), kinds, str(path), groups)
-        samples = (samples_of(images, torch.from_numpy(np.flatnonzero(part)), reader.content) for part in (~test, test))
-        dataset = self._dataset(path, samples, (labels[~test], labels[test]))
+            is_test = draw_test_mask(float(self.test), strata, str(path), groups)
+        splits = ~is_test, is_test
+
+        samples = (samples_of(images, torch.from_numpy(np.flatnonzero(split)), reader.content) for split in splits)
+        dataset = self._dataset(path, samples, (labels[~is_test], labels[is_test]))
         remarks += (*dataset.remarks, *note_similar_classes(dataset.classes))
-        dataset = replace(dataset, remarks=remarks, test_origin=_name_test_folders(listed[1]) if parts else "")
-        places = None if parts else Places(np.flatnonzero(~test), len(test))
-        if not any(domains):
+        test_origin = _name_test_folders(listed[1]) if has_test_files else ""
+        dataset = replace(dataset, remarks=remarks, test_origin=test_origin)
+        places = None if has_test_files else Places(np.flatnonzero(~is_test), len(is_test))
+        if not any(domains):  # every image has the domain ""
             return replace(dataset, places=places)
-        names, domain = np.unique(domains, return_inverse=True)
-        of_training, of_test = (torch.from_numpy(domain[part]) for part in (~test, test))
-        known = tuple(map(str, names))
-        return replace(dataset, places=places, domain=of_training, test_domain=of_test, domains=known)
+
+        names, domain_indices = np.unique(domains, return_inverse=True)
+        domain, test_domain = (torch.from_numpy(domain_indices[split]) for split in splits)
+        return replace(dataset, places=places, domain=domain, test_domain=test_domain, domains=tuple(map(str, names)))
 
 
 def _name_test_folders(images: Iterable[ImageFile]) -> str:

@@ -264,7 +264,7 @@ def read_labelled(
     x: list[Tensor] = []
     y: list[Tensor] = []
     errors = ErrorCollector()
-    remarks: dict[str, None] = {}
+    remarks: dict[str, None] = {}  # an ordered set
     try:
         for raw in preparation.intake.read_labelled(path, folder):
             if every_row and raw.blank.any():
@@ -275,15 +275,21 @@ def read_labelled(
             remarks |= dict.fromkeys(raw.remarks)
     except SettingError as error:
         errors.add(error)
-        is_named = f"column {preparation.target!r}" in str(error)
-        with errors.collecting():  # targets beside features that can be read
-            for raw in () if is_named else preparation.intake.read(path, True, folder):
-                _targets(preparation, raw, path)
+        # A second pass skips the invalid rows and checks the targets of the others, so that one message reports both.
+        is_about_target = f"column {preparation.target!r}" in str(error)
+        if not is_about_target:
+            with errors.collecting():
+                for raw in preparation.intake.read(path, True, folder):
+                    _targets(preparation, raw, path)
+
+    # The readers word their remedies for prediction, with options that a participant does not have.
     instead = AGREED if preparation.target else "or leave such samples out"
     errors.lines = [line.replace(SKIP, instead).replace(NAMELESS, "") for line in errors.lines]
     errors.check()
     if not sum(map(len, x)):
         raise SettingError(f"{path} has no sample; a participant needs some")
+
+    # A participant's file has no test set, so its first sample stands in for one.
     samples, targets = torch.cat(x), torch.cat(y)
     return Dataset(
         name=path.stem,
@@ -305,15 +311,18 @@ def _targets(preparation: Preparation, raw: RawSamples, path: Path) -> Tensor:
     targets = preparation.targets
     if targets.kind not in ("classes", "numbers"):
         raise SettingError(f"targets of kind {targets.kind!r} are not read from files of participants; take classes")
+
     column = preparation.target or LABEL
     cells = _cells(column, raw.beside, path)
     values = _classes(cells, targets.names) if targets.kind == "classes" else _numbers(cells)
+
+    # An invalid cell has become NaN. Each distinct one is reported once, unless its rows are left out anyway.
     errors = ErrorCollector()
-    odd: dict[str, list[int]] = {}
+    rows_by_invalid_cell: dict[str, list[int]] = {}
     for row in np.isnan(values).nonzero()[0].tolist():
         if not raw.blank[row]:
-            odd.setdefault(cells[row], []).append(row)
-    for cell, rows in odd.items():
+            rows_by_invalid_cell.setdefault(cells[row], []).append(row)
+    for cell, rows in rows_by_invalid_cell.items():
         where = place_of(*raw.places[rows[0]]) if raw.places else f"{path}, {_sample(raw, rows[0])}"
         more = f" and {len(rows) - 1:,} more" if len(rows) > 1 else ""
         known = (
@@ -325,6 +334,7 @@ def _targets(preparation: Preparation, raw: RawSamples, path: Path) -> Tensor:
         problem = f"{cell!r}, {known}" if cell else "no value; fill it, or take the row out"
         errors.lines.append(f"{where}{more}: column {column!r} has {problem}")
     errors.check()
+
     if targets.kind == "classes":
         return torch.from_numpy(np.nan_to_num(values).astype(np.int64))
     return torch.from_numpy(values.astype(np.float32)).view(-1, *preparation.answer)

@@ -173,32 +173,41 @@ def resolve_kind(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset
         return dataset
     if dataset.kind == "numbers" and dataset.given_labels is not None:  # a trial has found a regression on integers
         return dataset
+
+    # An accepted kind stays, except for tokens whose inputs are no tokens: these may be masks or labels.
     common = set(accepted[0]).intersection(*accepted)
     has_tokens = dataset.x.dtype == torch.int64
     if dataset.kind in common and (dataset.kind == "numbers" or has_tokens):
         return dataset
+
+    # Choose the most plausible kind that suits the loss and all metrics, or else the loss alone (`accepted[0]`).
     parts = [dataset.y, dataset.test_y]
     possible = [*_possible_kinds(torch.cat(parts), common), dataset.kind, "numbers"]
     if dataset.kind == "tokens" and has_tokens:  # tokens in, tokens out
         possible = [kind for kind in possible if kind != "masks"]
-    kind = next((kind for kinds in (common, accepted[0]) for kind in possible if kind in kinds), possible[0])
-    remarks: tuple[str, ...] = ()
+    suitable = (kind for kinds in (common, accepted[0]) for kind in possible if kind in kinds)
+    kind = next(suitable, possible[0])
     if kind == dataset.kind:
         return dataset
+
+    # Convert the targets of both splits to that kind.
+    remarks: tuple[str, ...] = ()
     if dataset.given_labels is not None:  # only tokens need the label -100
         parts = [given_values(dataset.given_labels, part) for part in parts]
     if kind == "numbers":
-        names, (y, test_y) = tuple[str, ...](), parts
+        names = tuple[str, ...]()
+        y, test_y = parts
     elif kind == "masks":
         names, remarks = mask_classes(parts, dataset.name)
         y, test_y = (part.long() for part in parts)
     elif kind == "labels":
         y, test_y = (part.reshape(len(part), -1).float() for part in parts)
         names = tuple(map(str, range(y.shape[1])))
-    else:
+    else:  # classes, each given as one index or as a one-hot row
         rows = (part.reshape(len(part), -1).long() for part in parts)
         y, test_y = (part[:, 0] if part.shape[1] == 1 else part.argmax(1) for part in rows)
-        names = tuple(map(str, range(max(2, dataset.y[0].numel(), 1 + int(y.max()), 1 + int(test_y.max())))))
+        class_count = max(2, dataset.y[0].numel(), 1 + int(y.max()), 1 + int(test_y.max()))
+        names = tuple(map(str, range(class_count)))
     remarks = (*dataset.remarks, *remarks)
     return replace(dataset, y=y, test_y=test_y, kind=kind, classes=names, remarks=remarks, given_labels=None)
 

@@ -115,10 +115,15 @@ class Chat(TextSource):
         files = self.find_files(folder, column)
         training = [each for file in files.train.files for each in self._read(file, files.client, column)]
         test = [each for file in files.test.files for each in self._read_test(file, files.client, column)]
+
+        # Without test files, whole conversations are held out, so that no conversation has samples in both splits.
         conversations = [*training, *test]
         owners = np.array([each.client for each in conversations])
         groups = np.array([each.group for each in conversations])
-        facts = files.hold_out(SampleFacts(owners, groups, np.arange(len(conversations)) >= len(training)))
+        is_in_test_file = np.arange(len(conversations)) >= len(training)
+        facts = files.hold_out(SampleFacts(owners, groups, is_in_test_file))
+
+        # A conversation gives any number of samples. `numbers` has the index in `conversations` of each sample.
         prompts = self._prompts()
         say("loading the tokenizer")
         form = prompts.chat_format()
@@ -129,10 +134,14 @@ class Chat(TextSource):
             numbers += [len(training) + number for number in of_test.conversations]
             changes += of_test.remarks
         facts = facts.select(numbers)
+
+        # Without an encoder's input (`source`), inputs and targets are shifted by one token, so a row is one shorter.
         width = max(max(len(each.source), len(each.tokens) - (not each.source)) for each in examples)
         padding = form.tokenizer.padding
-        x, y = _tensors([*compress(examples, ~facts.is_test)], width, padding, bool(examples[0].source))
-        test_x, test_y = _tensors([*compress(examples, facts.is_test)], width, padding, bool(examples[0].source))
+        has_source = bool(examples[0].source)
+        x, y = _tensors([*compress(examples, ~facts.is_test)], width, padding, has_source)
+        test_x, test_y = _tensors([*compress(examples, facts.is_test)], width, padding, has_source)
+
         paths = [*files.train.paths, *files.test.paths]
         remarks = (
             *remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES)),
@@ -205,8 +214,10 @@ class Chat(TextSource):
     ) -> TokenisedSplit:
         """Tokenise and truncate the conversations. A sample is left out if none of its answer remains."""
         name = Path(split.name).name
-        examples, numbers, lengths = [], [], []
-        changed: dict[str, list[str]] = {}
+        examples = []
+        numbers = []  # the conversation of each sample that is kept
+        lengths = []  # of all samples, before truncation
+        changed: dict[str, list[str]] = {}  # a change to the messages -> the places of the conversations that have it
         for number, conversation in enumerate(conversations):
             if number % TOGETHER == 0:
                 say(f"tokenising {name}: {number:,} of {len(conversations):,} records")
@@ -218,6 +229,7 @@ class Chat(TextSource):
                 if (kept := self._truncate(example)) is not None:
                     examples.append(kept)
                     numbers.append(number)
+
         remarks = tuple(
             f"{change}, in {len(places):,} of {len(conversations):,} records, first in {places[0]}"
             for change, places in changed.items()
@@ -227,15 +239,15 @@ class Chat(TextSource):
             raise SettingError(
                 f"{split.name}: no sample has an answer within its first {self.length} tokens, and {remedy}"
             )
-        truncated, dropped = sum(length > self.length for length in lengths), len(lengths) - len(examples)
+
+        truncated = sum(length > self.length for length in lengths)
+        dropped = len(lengths) - len(examples)
         remark = f"{name}: {truncated:,} of {len(lengths):,} samples are truncated to {self.length} tokens"
         if dropped:
             remark += f", and {dropped:,} are left out because none of their answer remains"
-        return TokenisedSplit(
-            examples,
-            numbers,
-            (*remarks, Topic.UNUSED_DATA.warning(f"{remark}; {remedy}")) if truncated or dropped else remarks,
-        )
+        if truncated or dropped:
+            remarks += (Topic.UNUSED_DATA.warning(f"{remark}; {remedy}"),)
+        return TokenisedSplit(examples, numbers, remarks)
 
     def _truncate(self, example: TokenisedConversation) -> TokenisedConversation | None:
         tokens, scored, source, _ = example

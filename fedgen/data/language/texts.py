@@ -195,12 +195,16 @@ class Sentences(TextSource):
     def encoded(self, files: TextFiles, name: str, encode: Callable[[Texts, Texts], Sequence[Tensor]]) -> Dataset:
         """Build the data set like `dataset`, where `encode` gets all columns of texts of each split."""
         read = TextColumns.read(files, self.columns, self.reading, has_labels=True)
+
+        # A file may declare its class names as a `ClassLabel` of Hugging Face, in which -1 marks a missing label.
         declared = [declared_classes(file, self.label) for file in (*files.train.files, *files.test.files)]
         follows_class_labels = any(declared) and ReadingRules(self.reading).follows_text_class_labels
         is_labelled = np.ones(0, np.bool_)
         if follows_class_labels:
             read, is_labelled = without_missing_labels(read, files, declared)
         texts, cells, *further_texts = read.cells
+
+        # Files may number the same classes differently, so declared classes are joined by name.
         is_regression = self.kind == "numbers"
         class_names: Mapping[str, str] = {}
         remarks = read.remarks
@@ -215,8 +219,11 @@ class Sentences(TextSource):
                 "regression needs numbers; correct it, name another column as data.dataset.label, or set "
                 'data.dataset.kind = "classes"'
             )
+
+        # If the test set is drawn, it is stratified by class, which a regression does not have.
         facts = files.hold_out(read.facts, None if is_regression else labels)
         splits = ~facts.is_test, facts.is_test
+
         classes: tuple[str, ...] = ()
         if is_regression:
             y, test_y = (torch.tensor([*map(float, labels[split])]) for split in splits)
@@ -229,7 +236,11 @@ class Sentences(TextSource):
             else:
                 classes, y, test_y = self._number_classes(training, test, where)
             classes = tuple(class_names.get(number, number) for number in classes)
-        x, test_x = encode(*([[*compress(column, split)] for column in (texts, *further_texts)] for split in splits))
+
+        text_columns = (texts, *further_texts)
+        training_texts, test_texts = ([[*compress(column, split)] for column in text_columns] for split in splits)
+        x, test_x = encode(training_texts, test_texts)
+
         kind: TargetKind = "numbers" if is_regression else "classes"
         dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=remarks)
         label_names = tuple(dict.fromkeys((*class_names.values(), *classes))) if follows_class_labels else ()

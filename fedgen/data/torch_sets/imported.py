@@ -311,15 +311,29 @@ class ImportedSplit:
 
 
 def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Dataset:
-    name, reading = call.maker.__name__, call.reading
-    parts = [_part(call, splits.pool(number), number, receiver) for number in range(1 + bool(splits.test.sets))]
-    given, test_numbers = parts[-1], np.arange(len(parts[-1].y))
-    known, of_classes = class_names(splits.pool(0), reading), tuple[str, ...]()
+    """Read the samples of the user's data sets, and assemble the training and the test set."""
+    name = call.maker.__name__
+    reading = call.reading
+
+    # 1. Read the pools: the training samples followed by the validation samples, and any test samples.
+    pool_count = 2 if splits.test.sets else 1
+    parts = [_part(call, splits.pool(number), number, receiver) for number in range(pool_count)]
+    test_pool = parts[-1]  # with the labels that the user gave
+    test_numbers = np.arange(len(test_pool.y))  # the index in that pool of each test sample
+
+    # 2. Data sets may number the same classes differently, so their classes are joined by name.
+    known = class_names(splits.pool(0), reading)
+    class_remarks: tuple[str, ...] = ()
     if call.joins_by_name and len((lists := ClassLists.of(name, splits)).lists) > 1:
-        known, labels, of_classes = lists.join([part.y for part in parts])
+        known, labels, class_remarks = lists.join([part.y for part in parts])
         parts = [replace(part, y=y) for part, y in zip(parts, labels, strict=True)]
-    training, test, places = parts[0], parts[-1], None
-    validation, owner = splits.validation.size, splits.owners
+
+    # 3. Without a test set, draw one from the training pool. Validation samples have no entry in `owner`.
+    training = parts[0]
+    test = parts[-1]
+    places = None
+    validation = splits.validation.size
+    owner = splits.owners
     if owner is None and training.client is not None:
         owner = training.client[: len(training.y) - validation]
     if not splits.test.sets:
@@ -327,12 +341,17 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         is_test = splits.draw_test(name, strata, owner if call.rules.splits_by_group else None)
         training, test = training.select(~is_test), training.select(is_test)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
-        places, test_numbers = Places(np.flatnonzero(~is_test), len(is_test)), np.flatnonzero(is_test)
+        places = Places(np.flatnonzero(~is_test), len(is_test))
+        test_numbers = np.flatnonzero(is_test)
+
+    # 4. Convert the inputs, the owners and the targets to tensors.
     x, test_x = _samples(name, training, test, reading=reading, receiver=receiver)
     clients, client = owners_as_read(reading, owners(owner, len(x) - validation, name), owner)
     targets = own_targets(name, (training.y, test.y), x, receiver) if receiver else None
     has_tokens = x.dtype == torch.int64
     targets = targets or imported_targets(name, (training.y, test.y), (training.x, test.x), has_tokens, reading)
+
+    # 5. Numbered classes get their declared names, following any target transform that changes the numbers.
     classes = targets.names
     if targets.kind == "classes" and known and all(name.isdecimal() and int(name) < len(known) for name in classes):
         classes = tuple(known[int(name)] for name in classes)
@@ -340,7 +359,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
     if classes != targets.names and (followed := follow_target_transforms(splits, known, targets.names)):
         declared_classes = classes
         classes = followed.names
-        of_classes += followed.remarks
+        class_remarks += followed.remarks
     has_label_names = (
         call.rules.follows_imported_class_labels
         and targets.kind == "classes"
@@ -348,13 +367,17 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         and {*classes} <= {*known}
         and not declared_classes
     )
+
+    # 6. Keep a few test samples as the user's data set gave them, for the check at the end of a run.
     raw_test = None
     if receiver:
         numbers = RawTest.spread(test_x)
         in_pool = test_numbers[numbers.numpy()]
-        raw_y = None if targets.are_ranks or of_classes else torch.from_numpy(given.y[in_pool].astype(np.float64))
-        raw_test = RawTest(numbers, _raw_inputs(name, given, in_pool, receiver), raw_y)
-    remarks = (*splits.remarks, *training.remarks, *test.remarks, *of_classes, *targets.remarks)
+        may_have_other_labels = targets.are_ranks or class_remarks
+        raw_y = None if may_have_other_labels else torch.from_numpy(test_pool.y[in_pool].astype(np.float64))
+        raw_test = RawTest(numbers, _raw_inputs(name, test_pool, in_pool, receiver), raw_y)
+
+    remarks = (*splits.remarks, *training.remarks, *test.remarks, *class_remarks, *targets.remarks)
     return Dataset(
         name,
         x,
@@ -404,6 +427,7 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
     name = call.maker.__name__
     if not call.rules.reads_on_demand:
         return _whole_part(name, data, call.reading)
+
     if isinstance(data, DataLoader) and data.batch_sampler is not None:
         raise SettingError(
             f"data.dataset {name!r} gives a DataLoader; return its `dataset`, as fedgen draws the batches"
@@ -413,29 +437,40 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
             f"data.dataset {name!r} gives {len(data)} data sets that are no torch.utils.data.Dataset; for one client "
             'each, derive them from that class, or return {"train": {"north": ..., "south": ...}}'
         )
+
+    # Reading on demand needs a data set that can be read again, by index.
     if call.reads_once:
         return _whole_part(name, data, call.reading)
     if not is_indexed(data) or not len(data):
         return _iterated_part(name, data, call.reading)
+
+    # A probe shows how large a sample is, and whether it differs between readings.
     reader = DatasetReader(name, data, partial(call.part, number), number, receiver.byte_form if receiver else None)
     try:
         behaviour = reader.probe()
     except TypeError:  # `_whole_part` explains it
         raise_if_bug()
         return _whole_part(name, data, call.reading)
+
+    # Only inputs can be read on demand. Targets are stored, so they would not follow a random transform.
     has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f" and not _augments_labelled(behaviour)
     if behaviour.has_random_targets or has_tokens:
         why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens or masks"
         remark = f"data.dataset {name!r} is read only once, as {why}; its random transforms are drawn once per sample"
         varies = behaviour.is_random or behaviour.has_random_targets
-        return replace(_whole_part(name, data, call.reading), remarks=(*reader.remarks, *[remark] * varies))
-    most = SMALL_BYTES // 4 if behaviour.sample.ndim > 1 else KEPT_BYTES
-    if not behaviour.is_random and len(data) * behaviour.sample.nbytes <= most:
+        part = _whole_part(name, data, call.reading)
+        return replace(part, remarks=(*reader.remarks, remark) if varies else (*reader.remarks,))
+
+    # A small data set is read whole, unless that draws random numbers: the probe has then missed a random transform.
+    max_bytes = SMALL_BYTES // 4 if behaviour.sample.ndim > 1 else KEPT_BYTES
+    if not behaviour.is_random and len(data) * behaviour.sample.nbytes <= max_bytes:
         generators = RandomStates(data)
         before = generators.state()
         part = _whole_part(name, data, call.reading)
         if generators.state() == before:
             return part
+
+    # All other data sets stay lazy. One pass over them collects their targets and owners.
     x = samples_of(reader.scan_all(behaviour), byte_form=reader.byte_form)
     reader.targets = _stack_arrays(name, [*reader.targets], "targets")
     remark = Topic.NOT_REPEATABLE.warning(

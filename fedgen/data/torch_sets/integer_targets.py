@@ -24,23 +24,34 @@ def own_targets(name: str, y: Sequence[Array], x: Tensor, receiver: Receiver) ->
     """Read the targets of each split, given the training samples x; None if `imported_targets` reads them as well."""
     if any(part.dtype.kind not in "iu" for part in y):
         return None
+
     parts = [torch.from_numpy(part.astype(np.int64)) for part in y]
     labels = tuple(torch.cat([part.unique() for part in parts]).unique().tolist())
     given_y = parts[0][:0].clone()
-    numbers = ImportedTargets("numbers", (), parts, given_y, given_labels=GivenLabels())
+    as_regression = ImportedTargets("numbers", (), parts, given_y, given_labels=GivenLabels())
+
+    # Rows of integers are no classes. A single column may be, unless the inputs are tokens or it has only 0 and 1.
     if y[0].ndim > 1 and (y[0].shape[1:] != (1,) or x.dtype == torch.int64 or {*labels} <= {0, 1}):
         if receiver.takes_numbers(labels):
-            return numbers
+            return as_regression
         return _with_ignored_tokens(name, y, x, [label for label in labels if label < 0]) if y[0].ndim == 2 else None
+
+    # Each sample has one label. The receiver says which label each output of the module stands for.
     numbering = receiver.numbering(x[:1].float() if x.is_floating_point() else x[:1], labels)
     if numbering is None:
         return None
     if not numbering.labels:
-        return numbers
-    values, ignored, indices = torch.tensor(numbering.labels), numbering.ignore_index, []
+        return as_regression
+
+    # The targets become indices into the sorted labels of the outputs.
+    values = torch.tensor(numbering.labels)
+    ignored = numbering.ignore_index
+    indices = []
     for part in map(torch.flatten, parts):
         index = torch.searchsorted(values, part)
         indices.append(index if ignored is None else index.masked_fill(part == ignored, IGNORED))
+
+    # `given` turns the indices back into labels for the user's loss and loop. Plain indices need no such record.
     are_indices = numbering.renumbers or numbering.labels == tuple(range(len(values)))
     first = numbering.labels.index(next(label for label in labels if label != ignored))
     given = GivenLabels(() if are_indices else numbering.labels, ignored, first)
