@@ -69,7 +69,10 @@ def rows_of(
         drops_backslashes: As in older readings, treat all backslashes as escapes if one precedes a quotation mark.
     """
     lines = strip_code_fence(content)
+    # Line numbers refer to the file, so the lines that were stripped above the table are added back at the end.
     skipped = content.count("\n", 0, content.find(lines)) if lines != content else 0
+
+    # A first line such as "sep=;" declares the separator, as it does for Excel. Otherwise it is inferred.
     separator_line = SEPARATOR_LINE.match(lines)
     if separator_line:
         separator = separator_line[1]
@@ -77,6 +80,7 @@ def rows_of(
         separator = _separator(lines)
     else:
         separator = NONE if _is_alone(text_column, lines) else _separator(lines, words='"' in lines)
+
     csv.field_size_limit(MOST_CHARACTERS)
     try:
         if verbatim and separator != " " and _has_standard_quotes(lines, separator):
@@ -90,11 +94,15 @@ def rows_of(
             f"{path} cannot be read as a table ({error}); a cell has at most {MOST_CHARACTERS:,} characters: look for "
             "a quotation mark that is not closed"
         ) from error
-    if separator_line:
-        rows = rows[next(place for place, row in enumerate(rows) if not is_blank(row[1])) + 1 :]
+
+    if separator_line:  # it is the first row that is not blank, and no part of the table
+        declaration = next(place for place, row in enumerate(rows) if not is_blank(row[1]))
+        rows = rows[declaration + 1 :]
     if blank_rows:
         rows = _without_spare_lines(rows, "\r\r\n" in lines, spare)
-    return [(line + skipped, cells) for line, cells in rows] if skipped else rows, separator
+    if skipped:
+        rows = [(line + skipped, cells) for line, cells in rows]
+    return rows, separator
 
 
 def _is_alone(column: str, content: str) -> bool:
@@ -302,36 +310,50 @@ def extract_table(
     Rows of the wrong width are left out and reported to `errors`. `blank_rows` keeps blank and single-cell rows within
     the table, and `every_row` keeps all rows below the header.
     """
+    # 1. Set the blank rows aside. A row is (line number, cells), and its first cell usually shows that it is not blank.
     blank = [row for row in all_rows if not (row[1] and row[1][0].strip()) and is_blank(row[1])]
     rows: Sequence[Row] = [row for row in all_rows if not is_blank(row[1])] if blank else all_rows
     if not rows:
         raise SettingError(f"{path} has no rows; expected one per sample")
+
+    # 2. Cut off titles and footers. The blank rows between them are kept, and merged back in by `_in_order`.
     width = _width(rows)
     above, below = _ends(rows, width, header, blank_rows)
     below = len(rows) if every_row else below
     remarks = [*_left_out(rows[:above], "above"), *_left_out(rows[below:], "below")]
-    begin = rows[above][0] if header else rows[above - 1][0] if above else 0
+    last_title_line = rows[above - 1][0] if above else 0
+    begin = rows[above][0] if header else last_title_line
     end = rows[below - 1][0] if below < len(rows) else all_rows[-1][0]
     blank = [(line, [""] * width) for line, _ in blank if begin < line <= end]
     rows = rows[above:below]
     if header and len(rows) == 1 and not blank:
         raise SettingError(f"{path} has no rows below its header; expected one per sample")
+
+    # 3. Leave out the rows of the wrong width. Reading cannot go on if that takes the header or all samples.
     if header and len(rows[0][1]) == width - 1:  # R gives the column of row names no name
         rows = [(rows[0][0], ["", *rows[0][1]]), *rows[1:]]
-    names_of = rows[0] if header else None
+    header_line = rows[0][0] if header else None
     rows = _even(rows, width, path, errors)
-    if len(rows) + len(blank) < 1 + header or not rows or (names_of is not None and names_of[0] != rows[0][0]):
+    has_no_samples = len(rows) + len(blank) < 1 + header
+    if has_no_samples or not rows or (header and rows[0][0] != header_line):
         raise errors.error
     if not header:
         return TableRows(
             [*map(str, range(width))], _in_order(rows, blank), tuple(f"{path.name}: {remark}" for remark in remarks)
         )
-    first, rows = rows[0][1], rows[1:]
-    again = [line for line, cells in rows if cells == first and not any(re.search("[0-9]", cell) for cell in cells)]
-    if again and not every_row:
-        rows = [(line, cells) for line, cells in rows if cells != first]
-        remarks.append(f"line {again[0]} has the names of the columns again, and is not a sample{IS_SAMPLE}")
-    names = [*map(str.strip, first)]
+
+    # 4. Drop repetitions of the header, as in concatenated files. With digits in it, an equal row may be a sample.
+    header_cells = rows[0][1]
+    rows = rows[1:]
+    repeated = [
+        line for line, cells in rows if cells == header_cells and not any(re.search("[0-9]", cell) for cell in cells)
+    ]
+    if repeated and not every_row:
+        rows = [(line, cells) for line, cells in rows if cells != header_cells]
+        remarks.append(f"line {repeated[0]} has the names of the columns again, and is not a sample{IS_SAMPLE}")
+
+    # 5. A row of units may follow the header. Mere punctuation in it, such as a dash, is no unit.
+    names = [*map(str.strip, header_cells)]
     units = _units(rows) if rows and not every_row else {}
     if units:
         remarks.append(f"line {rows[0][0]} has units ({', '.join(units.values())}), and is not a sample{IS_SAMPLE}")

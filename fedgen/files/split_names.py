@@ -75,11 +75,14 @@ class NamedSplits:
         (['north', 'north', 'west'], ['north_val.csv'])
         """
         names = names_within_folder(files)
+
+        # Any file may be a training file. It is listed under its name, both with and without the word for training.
         training_files: defaultdict[tuple[str, ...], dict[Path, str]] = defaultdict(dict)
         for file, name in names.items():
             for client in (name, *without_split(name, "train")):
                 training_files[comparable(client)][file] = client
 
+        # A file is held out if its name without the word for test or validation matches exactly one training file.
         clients = {file: next(without_split(name, "train"), "") or name for file, name in names.items()}
         has_only_splits = all(any("" in without_split(name, split) for split in SPLITS) for name in names.values())
         held_out: dict[str, dict[Path, Path]] = {"test": {}, "val": {}}  # split -> its file -> the training file
@@ -94,19 +97,28 @@ class NamedSplits:
                     clients[file] = clients[partner] = client
                     break
 
+        # A validation file serves for testing, unless its training file has a test file too.
         tested = {*held_out["test"].values()}
         unused = [file for file, partner in held_out["val"].items() if partner in tested]
         test = [*held_out["test"], *(file for file in held_out["val"] if file not in unused)]
-        paired = {file for pairs in held_out.values() for pair in pairs.items() for file in pair}
-        training_named = {file for file, name in names.items() if [*without_split(name, "train")]}
-        suspect_splits = [split for split, pairs in held_out.items() if pairs or (split == "test" and training_named)]
-        unmatched = [
-            file
-            for file in names
-            if file not in paired and file not in training_named
-            if any([*without_split(names[file], split)] for split in suspect_splits)
-        ]
-        return cls(clients, test, unused, unmatched)
+        return cls(clients, test, unused, _find_unmatched(names, held_out))
+
+
+def _find_unmatched(names: dict[Path, str], held_out: dict[str, dict[Path, Path]]) -> list[Path]:
+    """Return the files that are named like held-out ones but have no training file, given the pairs of each split."""
+    paired = {file for pairs in held_out.values() for pair in pairs.items() for file in pair}
+    training_named = {file for file, name in names.items() if _mentions_split(name, "train")}
+
+    # A word such as "dev" may just be part of a client's name. It marks a split only if other files are paired by
+    # that split, or, for the test split, if some file is named as a training file.
+    suspect_splits = [split for split, pairs in held_out.items() if pairs or (split == "test" and training_named)]
+    candidates = [file for file in names if file not in paired and file not in training_named]
+    return [file for file in candidates if any(_mentions_split(names[file], split) for split in suspect_splits)]
+
+
+def _mentions_split(name: str, split: str) -> bool:
+    """Return whether a name contains the word of a split."""
+    return bool([*without_split(name, split)])
 
 
 def names_within_folder(files: Sequence[Path]) -> dict[Path, str]:

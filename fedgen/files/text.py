@@ -179,10 +179,13 @@ def _decode_code_page(raw: bytes, path: Path) -> tuple[str, str]:
     """Detect the code page and return (text, code page). Raises SettingError if it is ambiguous or none fits."""
     import chardet
 
+    # Only cells with bytes beyond ASCII tell code pages apart, so the detector sees just these, each once.
     words = dict.fromkeys(cell for cell in re.split(rb"[\r\n,;\t|\"]", raw) if not cell.isascii())
     guesses = chardet.detect_all(
         b"\n".join(words)[:BYTES_FOR_ENCODING], ignore_threshold=True, include_encodings=PAGES, compat_names=False
     )
+
+    # Keep the guesses that decode the whole file, as {code page: (text, confidence)} with the most confident first.
     read: dict[str, tuple[str, float]] = {}
     for guess in guesses:
         page = str(guess["encoding"])
@@ -194,12 +197,17 @@ def _decode_code_page(raw: bytes, path: Path) -> tuple[str, str]:
             read[page] = content, guess["confidence"]
     if not read:
         raise SettingError(f"{path} is not text in UTF-8 or a code page of Windows; save it as UTF-8")
-    page, (content, likely) = next(iter(read.items()))
-    western, chance = read.get("cp1252", ("", 0.0))
-    if western and WESTERN.fullmatch(western) and (likely < FAINT or chance >= 0.6 * likely):
+
+    # The Western code page 1252 is preferred if its text is plausible and the best guess is not clearly better.
+    page, (content, best_confidence) = next(iter(read.items()))
+    western, western_confidence = read.get("cp1252", ("", 0.0))
+    is_plausible = western and WESTERN.fullmatch(western)
+    if is_plausible and (best_confidence < FAINT or western_confidence >= 0.6 * best_confidence):
         return western, "cp1252"
-    for other, (instead, chance) in read.items():
-        if instead != content and chance >= NEARLY * likely and {page, other} & ASIAN:
+
+    # A close rival is an error only if one of the two code pages is Asian.
+    for other, (other_content, confidence) in read.items():
+        if other_content != content and confidence >= NEARLY * best_confidence and {page, other} & ASIAN:
             raise SettingError(
                 f"{path} is not UTF-8, and may be {PAGES[page]} ({_example(raw, page)!r}) or {PAGES[other]} "
                 f"({_example(raw, other)!r}); save it as UTF-8, or convert it: `iconv -f {page} -t utf-8`"

@@ -113,12 +113,16 @@ def conflicts(
     trusts_itself: bool,
 ) -> Iterator[str]:
     """Yield one message for each conflict between sections. `trusts_itself` means a rule with root samples."""
+    # The server can neither ask nor wait for more clients than there are.
     cohort = cohort_size(data, federation)
     asked = federation.concurrency or cohort_size(data, federation, buffered=False)
-    for key, count in (("concurrency" if federation.concurrency else "cohort", asked), ("buffer", federation.buffer)):
+    asked_key = "concurrency" if federation.concurrency else "cohort"
+    for key, count in ((asked_key, asked), ("buffer", federation.buffer)):
         if count and count > data.clients:
             most = data.clients
             yield f"federation.{key} = {count} is more than data.clients = {most}; ask for at most {most}"
+
+    # The cohort must be large enough for a round to count, and for an honest majority.
     cohort = min(cohort, data.clients)
     star = federation.mode == "star"
     if star and federation.min_clients > cohort:
@@ -133,13 +137,19 @@ def conflicts(
             f"Byzantine clients; lower aggregation.f to at most {(cohort - 1) // 2} or raise "
             f"federation.{'buffer' if federation.buffer else 'cohort'}"
         )
+
+    # `byzantine.clients` is a count, or a list of indices and names. Either way, n clients reach at least index n - 1.
     named = byzantine.clients
-    many = len(set(named)) if isinstance(named, list) else named
-    positions = [client for client in named if isinstance(client, int)] if isinstance(named, list) else []
-    worst = max([*positions, len(named) - 1]) if isinstance(named, list) else named - 1
-    if worst >= data.clients:
+    if isinstance(named, list):
+        byzantine_count = len(set(named))
+        indices = [client for client in named if isinstance(client, int)]
+        highest_index = max([*indices, len(named) - 1])
+    else:
+        byzantine_count = named
+        highest_index = named - 1
+    if highest_index >= data.clients:
         yield f"byzantine.clients = {named} does not fit data.clients = {data.clients} (numbered from 0)"
-    elif many == data.clients:
+    elif byzantine_count == data.clients:
         yield (
             f"byzantine.clients = {named} is every one of data.clients = {data.clients}: no honest client is left to "
             f"learn from; name at most {data.clients - 1}"
@@ -149,6 +159,7 @@ def conflicts(
             f"byzantine.redraw = true draws Byzantine clients every round, but byzantine.clients = {named} names them; "
             f"give their number, byzantine.clients = {len(named)}, or leave redraw out"
         )
+
     if faults.newcomers and len(faults.newcomers) >= data.clients:
         yield (
             f"faults.newcomers = {list(faults.newcomers)} has a round for every one of data.clients = {data.clients}: "
@@ -241,6 +252,7 @@ class Experiment(SettingsInUse, Section):
         tracking: TrackingSection | Keys | None = None,
         **unknown: object,
     ) -> None:
+        # 1. Bring the arguments into the form of a file: names in place of objects, current keys, and no preset.
         given = {
             name: table for name, table in locals().items() if name in type(self).model_fields and table is not None
         }
@@ -249,6 +261,8 @@ class Experiment(SettingsInUse, Section):
         tables, old = migrate_keys(dict(written), _receives_all)
         if preset := preset_of(tables):
             tables = preset.expand(tables)
+
+        # 2. Add the defaults that depend on other settings, and validate. Errors cite the keys as the user wrote them.
         try:
             if isinstance(training := tables.get("training", {}), Mapping):
                 training = with_default_optimizer(training, tables.get("model"))
@@ -260,6 +274,8 @@ class Experiment(SettingsInUse, Section):
                 raise SettingError("\n".join(map(old.named, explain_errors(error, Experiment)))) from error
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
+
+        # 3. Remember what was written, and hold the objects that it names. `vars` bypasses the frozen model's guard.
         for name, table in written.items():  # a generator is now used up, and neither it nor `keys()` can be pickled
             for key, value in table.items() if isinstance(table, dict) else ():
                 if isinstance(value, Iterator | MappingView):
@@ -268,6 +284,9 @@ class Experiment(SettingsInUse, Section):
         vars(self)["_written"] = _Written(written, has_splits_as_keys=bool(splits_in(data)))
         vars(self)["_objects"] = find_held_objects(self.model_dump)
         vars(self)["_of_results"] = objects_of_results(given)
+
+        # 4. Let [federation] see the sections that some of its former keys have moved to, and resolve its cohort
+        # "auto".
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
         if self.federation.has_default_cohort:
             vars(self.federation)["cohort"] = AutomaticShare(resolve_cohort(self).cohort)

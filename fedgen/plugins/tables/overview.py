@@ -41,20 +41,28 @@ def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
         return ColumnSummary(column.name, column.kind, becomes=f"follows from {column.source}")
     if column.role in ("client", "part"):
         return ColumnSummary(column.name, "owner" if column.role == "client" else "train or test")
+
     features = x[:, column.first : column.first + column.width]
     is_label = column.role == "target"
     numbers = labels if is_label else features[:, 0]
-    becomes = "the label" if is_label else f"{column.width} features" if column.width > 1 else "1 feature"
-    empty = int(features[:, 1].sum()) if column.gaps else column.filling.cells if column.filling else 0
+    imputed = column.filling.cells if column.filling else 0
+    empty = int(features[:, 1].sum()) if column.gaps else imputed  # with `gaps`, the second feature marks them
+
+    feature_count = f"{column.width} features" if column.width > 1 else "1 feature"
+    becomes = "the label" if is_label else feature_count
     if column.filling is not None and column.filling.cells:
         value = column.filling.value
         shown = f"{100 * value:.0f} % {column.categories[1]}" if column.categories else span(column, value, value)
         becomes += f", missing values are imputed with the {column.filling.by}, {shown}"
+
+    # A column without categories is summarised by its range.
     if not column.categories:
         low, high = column.low, column.high  # x may hold them less exactly
         if column.declared or low is None or high is None:
             low, high = float(np.nanmin(numbers)), float(np.nanmax(numbers))
         return ColumnSummary(column.name, _kind(column), span(column, low, high), empty, becomes)
+
+    # Count the rows of each category. Categorical features are one-hot; labels and yes/no columns hold an index.
     if column.kind == "category" and not is_label:
         rows = features.sum(0)
     else:  # imputed values have a fraction

@@ -29,26 +29,30 @@ def usable_rows(
     for name in roles.used:
         cells = table.columns[name]
         missing_cells = table.absent(name, empty)
+        is_feature = name in roles.features
+
+        # Only features can be filled in. Missing-value codes (sentinels) are never an error, whatever `missing` is.
         sentinels = table.no_answers.get(name, ())
-        if sentinels and (missing == "drop" or name not in roles.features):
+        if sentinels and (missing == "drop" or not is_feature):
             dropped.update(row for row, cell in enumerate(cells) if cell in sentinels)
-        exempt = test if name == roles.client else np.zeros(len(cells), np.bool_)
-        rows = (
-            [row for row, cell in enumerate(cells) if cell in missing_cells and not exempt[row]]
-            if missing_cells
-            else []
-        )
+
+        if not missing_cells:
+            continue
+        exempt = test if name == roles.client else np.zeros(len(cells), np.bool_)  # test rows need no client
+        rows = [row for row, cell in enumerate(cells) if cell in missing_cells and not exempt[row]]
         if not rows:
             continue
-        if missing == "drop" or (missing in FILLED and name not in roles.features):
+        if missing == "drop" or (missing in FILLED and not is_feature):
             dropped.update(rows)
             continue
         if missing in FILLED:
             continue
+
+        # What remains is "refuse", and "category", which helps only a feature with texts.
         is_text = name in roles.categorical or not any(map(number, table.cells_with_value(name, empty)))
-        if missing == "refuse" or not is_text or name not in roles.features:
+        if missing == "refuse" or not is_text or not is_feature:
             alternatives = ""
-            if name in roles.features:
+            if is_feature:
                 alternatives = (
                     ', or "category" to make one of them' if is_text else ', or "mean", "median" or "mark" to fill them'
                 )
@@ -59,6 +63,7 @@ def usable_rows(
                 f'{len(cells)} rows; fill them, or set missing = "drop" to leave such rows out{alternatives}'
             )
     errors.check()
+
     if len(dropped) == len(table.places):
         raise SettingError(
             f"{table.places[0][0]}: every row has an empty cell, so all are left out; ignore some columns"

@@ -220,6 +220,8 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
     """Assign the roles, or raise SettingError for unknown columns or if none can be the label."""
     known = table.columns
     unknown_columns(table, settings).check()
+
+    # 1. Translate the names in the settings to the table's spelling. `test` need not name a column.
     label, client = (None if name is None else matching_name(name, known) for name in (settings.label, settings.client))
     categorical, ignore, keep = (
         {matching_name(name, known) for name in names}
@@ -228,6 +230,8 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
     test = settings.test if settings.test is None or settings.test in known else matching_name(settings.test, known)
     test = test if test in known else None
     client = client or ("client" if "client" in known and "client" not in ignore else None)
+
+    # 2. Hidden and empty columns are left out, unless the experiment names them.
     named = {label, *categorical, *keep}
     left_out = {name: "an index that pandas hides" for name in known if name in table.hidden - named}
     left_out |= {name: "no value" for name in known if name not in named and _is_empty(table, name, settings.empty)}
@@ -236,6 +240,8 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
         raise SettingError(
             f'{settings.path}: column {[*known].index("") + 1} has no name; name it, or set ignore = [""]'
         )
+
+    # 3. One of the other columns is the label, and the rest are features. The client column is one only with `keep`.
     if label is None and others:
         names = {name: known[name] for name in others}
         label = default_label(names, settings.kind, settings.path, _of_kind(table, "date"))
@@ -250,6 +256,8 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
             f"{settings.path} has no column beside {label!r} that is a feature; expected columns separated by commas, "
             "semicolons or tabs, the last one with the labels"
         )
+
+    # 4. Identifiers are left out too, as a model could only memorise them.
     codes = settings.reader.extra_checks
     files = table.file_rows if ReadingRules(settings.reading).compares_client_files else ()
     identifiers = {
@@ -259,12 +267,15 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
     }
     if len(identifiers) < len(used):  # otherwise they are the only features
         left_out |= identifiers
+
+    features = tuple(name for name in used if name not in left_out)
+    reasons = {name: why for name, why in left_out.items() if name and name not in (test, client, *ignore)}
     return Roles(
         label,
         test,
         client,
-        tuple(name for name in used if name not in left_out),
-        {name: why for name, why in left_out.items() if name and name not in (test, client, *ignore)},
+        features,
+        reasons,
         frozenset({*categorical, *(name for name in keep if name == client), *_of_kind(table, "category")}),
         frozenset(name for name in named if name is not None),
         {matching_name(name, known): same for name, same in settings.same.items()},

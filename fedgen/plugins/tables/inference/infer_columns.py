@@ -51,9 +51,10 @@ def features(
     constant = [name for name in roles.features if name not in roles.named and _is_constant(table.columns[name], rows)]
     if len(constant) == len(roles.features):
         constant = []
-    declared = infer_columns(
-        table, roles, [name for name in roles.features if name not in constant], where, missing_policy
-    )
+    kept = [name for name in roles.features if name not in constant]
+    declared = infer_columns(table, roles, kept, where, missing_policy)
+
+    # The columns are encoded as if a schema file had declared them. They become float32 unless that loses digits.
     features = []
     needs_float64 = False
     for column in declared:  # one at a time, as all columns in float64 would take much memory
@@ -61,11 +62,13 @@ def features(
         is_coarse = exact.is_coarse(exact.known)
         features.append(exact if is_coarse else _as_float32(exact))
         needs_float64 |= is_coarse
+
     described = [
         replace(column, declared=False, format=declaration.format)
         for column, declaration in zip(describe_features(features), declared, strict=True)
     ]
     x, used = impute_missing(matrix(features, fine=needs_float64), described, missing_policy.training, where)
+
     left_out = {
         name: Column(
             name, "left out", why=f"one value in every {'' if len({*table.columns[name]}) == 1 else 'training '}row"
@@ -104,14 +107,15 @@ def _infer_column(
 ) -> DeclaredColumn:
     """Infer one column. With missing = "mark", it gets an indicator feature if training rows have missing values."""
     cells = table.columns[name]
+
+    # A column with missing-value codes (sentinels) is imputed even if the experiment asks for no imputation.
     sentinels = table.no_answers.get(name, ())
     if sentinels and missing_policy.missing not in FILLED:
         missing_policy = replace(missing_policy, missing="mark")
-    missing = (
-        missing_mask(cells, missing_policy.empty)
-        if missing_policy.missing in FILLED
-        else np.zeros(len(cells), np.bool_)
-    )
+    is_imputed = missing_policy.missing in FILLED
+    missing = missing_mask(cells, missing_policy.empty) if is_imputed else np.zeros(len(cells), np.bool_)
+
+    # The cells that will be imputed have no say in the type. Among categories, however, they form one of their own.
     kind: ColumnKind = CATEGORY
     if categorical:
         form = CATEGORY.form({*cells})
@@ -119,26 +123,26 @@ def _infer_column(
         rows = np.flatnonzero(~missing).tolist()
         known = replace(table, columns={name: [cells[row] for row in rows]}, places=[table.places[row] for row in rows])
         kind, form = _infer_form(known, name, where, missing_policy)
-        form = CATEGORY.form({*cells}) if kind is CATEGORY else form
+        if kind is CATEGORY:
+            form = CATEGORY.form({*cells})
     else:
         kind, form = _infer_form(table, name, where, missing_policy)
+    if kind is CATEGORY and missing_policy.reader.extra_checks:
+        form = CellForm(tuple(sort_categories(form.categories, missing_policy.empty)))
+
+    # Translate the policy for the whole table into the `missing` that a schema file would declare for this column.
+    handling: Missing = "drop" if missing_policy.missing == "drop" else "refuse"
     if kind is CATEGORY:
-        form = (
-            CellForm(tuple(sort_categories(form.categories, missing_policy.empty)))
-            if missing_policy.reader.extra_checks
-            else form
-        )
         has_missing_category = missing_policy.missing in OWN_CATEGORY and any(
             category.lower() in missing_policy.empty for category in form.categories
         )
-        handling: Missing = (
-            "category" if has_missing_category else "drop" if missing_policy.missing == "drop" else "refuse"
-        )
-    elif missing_policy.missing in FILLED:
-        marked = missing_policy.missing == "mark" and missing[missing_policy.training].any()
-        handling = "mark" if marked else "median" if missing_policy.missing == "median" else "mean"
-    else:
-        handling = "drop" if missing_policy.missing == "drop" else "refuse"
+        if has_missing_category:
+            handling = "category"
+    elif missing_policy.missing == "mark" and missing[missing_policy.training].any():
+        handling = "mark"
+    elif is_imputed:
+        handling = "median" if missing_policy.missing == "median" else "mean"
+
     return DeclaredColumn(
         name,
         "date and time" if kind.name == "date" else kind.name,

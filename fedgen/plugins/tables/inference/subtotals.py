@@ -79,6 +79,8 @@ def _sums_of_groups(table: CellTable) -> list[int]:
     for name, cells in table.columns.items():
         if not table.absent(name, MISSING):
             continue
+
+        # Follow the rows that lack this cell for as long as each adds up. They cannot be more than half of all rows.
         lacking = [row for row, cell in enumerate(cells) if is_absent(cell)]
         ends: list[int] = []
         evidence = 0
@@ -90,14 +92,13 @@ def _sums_of_groups(table: CellTable) -> list[int]:
             if sums is None:
                 break
             ends.append(row)
-            evidence += sums + (sums > 0)
+            evidence += sums + (sums > 0)  # the empty cell beside a sum counts too
             first = row + 1
+
+        # Any other row that lacks the cell must stand at the end of the table.
         remaining = lacking[len(ends) :]  # such as totals of all groups
-        if (
-            len(ends) > 1
-            and evidence >= max(MIN_SUMS, len(ends))
-            and remaining == [*range(rows - len(remaining), rows)]
-        ):
+        are_at_end = remaining == [*range(rows - len(remaining), rows)]
+        if len(ends) > 1 and evidence >= max(MIN_SUMS, len(ends)) and are_at_end:
             return ends
     return []
 
@@ -195,10 +196,12 @@ def _run_starts(cells: Sequence[str]) -> NDArray[np.int64]:
 
 def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Array, stops: Array) -> list[int]:
     """Return those of rows[g] that hold the sums from starts[g] to stops[g], unless that may be a coincidence."""
+    # Compare each candidate row with its group, in each column and under each possible decimal mark. A cell is a
+    # summary if it is the group's sum, mean or number of rows, or if it has no number.
     counts = stops - starts
     sums = np.zeros(len(rows), np.int64)  # columns in which a row has the sum of several numbers
     fits = counts > 0  # whether the row holds only summaries
-    summed = []
+    summed = []  # for each column, its values and the candidates that have a sum in it
     for by_mark in by_column:
         of_several = np.zeros(len(rows), np.bool_)
         is_summary = np.zeros(len(rows), np.bool_)
@@ -212,11 +215,16 @@ def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Arr
         sums += of_several
         fits &= is_summary
         summed.append((by_mark[0].values, of_several))
+
+    # Subtotals are accepted if at least half of the groups have one. Rows with data of their own need more evidence.
+    # The subtotal of a group of one row only repeats that row, so it is accepted along with the others.
     totalling = (sums > 1) | (fits & (sums > 0))
     in_most_groups = totalling.sum() >= max(2, (counts > 1).sum() / 2)
     required_sums = MIN_SUMS + (not fits[totalling].all())
     if in_most_groups and sums[totalling].sum() >= required_sums:
         return [*rows[totalling | (fits & (counts == 1))].tolist()]
+
+    # Otherwise they must stand out: at least half of them have a sum that exceeds every ordinary value of its column.
     exceeding = np.zeros(len(rows), np.int64)
     for values, of_several in summed if totalling.any() else ():
         others = np.delete(values, [*rows[totalling], -1])  # the last row may have the sums of all
