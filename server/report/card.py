@@ -145,6 +145,8 @@ class FolderReader(RunReader):
             study = exists(folder / STUDY)
             instead = "a study: open it with Study.open" if study else "no run; `fedgen runs` lists those of a folder"
             raise SettingError(f"{folder} holds {instead}")
+
+        # The logs give the rounds, and result.json the end. A run that has not ended gets a substitute for the latter.
         run = StoredRun(folder, strict=True)
         records = run.records
         ended = run.result if exists(folder / RESULT) else _so_far(folder, records)

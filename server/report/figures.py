@@ -112,6 +112,7 @@ def _steps(
 
 
 def _metric_figures(run: RunFolder) -> list[Chart]:
+    # 1. Group the curves by measure, as each measure gets one figure. Local test sets get figures of their own.
     by_measure: dict[str, dict[str, Series]] = defaultdict(dict)
     of_clients: dict[str, dict[str, Series]] = defaultdict(dict)
     for text, history in run.histories.items():
@@ -122,6 +123,9 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
             by_measure[name.measure][name.split] = history
         elif name.split == "test":
             by_measure[name.measure][OF_PEERS[name.statistic]] = history
+
+    # 2. A generator's baselines move into the figure of the metric that is compared with them, and the accuracies of
+    # single domains into one figure.
     for measure in [*by_measure]:
         for words, baseline in baselines_of(measure).items():
             if baseline in by_measure:
@@ -131,6 +135,8 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
         for measure in [name for name in by_measure if name.endswith("_accuracy") and name != "domain_accuracy"]:
             splits = by_measure.pop(measure)
             domains |= {printable(measure.removesuffix("_accuracy")): splits["test"]} if "test" in splits else {}
+
+    # 3. Draw at most 16 measures: accuracy, loss, other accuracies, and then the rest by name.
     order = sorted(
         by_measure, key=lambda name: (name != "accuracy", name != "loss", not name.endswith("accuracy"), name)
     )

@@ -229,6 +229,8 @@ def privacy_sentences(run: RunFolder) -> list[str]:
         return []
     if reasons := privacy.get(WITHHELD):
         return ["No epsilon holds for this run, although it had noise.", *(f"{printable(each)}." for each in reasons)]
+
+    # The guarantee, and which models it covers: the global one (COMMON), and the clients' own ones (OWN).
     covers = privacy["covers"]
     sentences = _guarantees("the run" if COMMON in covers else "what had noise", privacy["epsilon"], privacy["delta"])
     if COMMON in covers:
@@ -238,6 +240,8 @@ def privacy_sentences(run: RunFolder) -> list[str]:
         )
     else:
         sentences.append("No epsilon holds for the model: it learned from updates without noise.")
+
+    # Privacy loss composes over all runs on the same data. The runs of a study record their total.
     if search := privacy.get(SEARCH):
         others = format_count(search["runs"] - 1, "other run")
         sentences.append(f"A study ran it together with {others}, and a choice among them depends on all of them.")

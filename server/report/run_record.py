@@ -95,19 +95,25 @@ class RunFolder(ShownRun):
         value = self.contents(PARTITION, absent="The data partition was not recorded")
         if not value:
             return None
+
+        # The report must open whatever the file holds, so each part is checked against the number of clients.
         try:
             counts = np.array(value.get("counts"), dtype=np.int64)
             is_malformed = counts.ndim != 2 or not len(counts) or (not counts.size and "samples" not in value)
             if is_malformed or (counts < 0).any():
                 raise ValueError("counts should be one list of counts per client, all of one length")
+
+            # Without "samples", a client's number of samples is the sum of its counts.
             names = [printable(name) for name in value.get("classes") or []]
             samples = np.array(value.get("samples") or counts.sum(axis=1), dtype=np.int64)
             if samples.shape != (len(counts),) or samples.min() < 0:
                 raise ValueError("samples should be one number per client")
+
             skew = value.get("feature_skew") or {}
             amounts = np.array(skew.get("amounts", []), dtype=np.float64)
             if amounts.shape not in ((0,), samples.shape) or not np.isfinite(amounts).all():
                 raise ValueError("amounts of feature_skew should be one number per client")
+
             return StoredPartition(
                 counts,
                 classes=[names[index] if index < len(names) else str(index) for index in range(counts.shape[1])],
