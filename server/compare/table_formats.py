@@ -64,6 +64,7 @@ def as_lines(table: RunTable) -> str:
 
 def as_csv(table: RunTable) -> str:
     """Write mean, low and high of every metric as CSV. New columns come last, for programs that read these tables."""
+    # The columns of settings include the values that the runs have derived.
     expanded = with_expanded_settings(table.runs)
     labels_of = {id(run): other.labels for run, other in zip(table.runs, expanded, strict=True)}
     keys = dict.fromkeys(key for run in expanded for key in run.labels)
@@ -71,13 +72,16 @@ def as_csv(table: RunTable) -> str:
     factors = {metric: factor_in_files(table.runs, metric) for metric in table.metrics}
     has_auto_rule = any(row.auto_rules for row in table.rows)
     choice = " ".join(table.choice.sentences) if table.choice else ""
+
     lines = []
     for row in table.rows:
+        # The cells must have the order of the header below. A row's runs may differ, so a cell joins their values.
         line: list[object] = [_join_distinct(labels_of[id(run)][key] for run in row.runs) for key in keys]
         for metric in table.metrics:
             estimate = row.estimates.get(metric)
             numbers = (estimate.mean, estimate.low, estimate.high) if estimate else ()
             line += [repr(factors[metric] * number) for number in numbers] or ["", "", ""]
+
         reasons = [reason_of(run) for run in row.runs if run.state != "completed"]
         line += [sum(run.is_usable for run in row.runs), row.remark, states_in(row.runs)]
         line += [_join_distinct(filter(None, reasons)), SPREADS[table.spread], choice]
@@ -87,9 +91,13 @@ def as_csv(table: RunTable) -> str:
         for key in automatic_keys:
             line.append(_join_distinct(label_of(automatic_value(run, key)) for run in row.runs if run.begun))
         lines.append(line)
+
     metric_heads = [f"{metric}{suffix}" for metric in table.metrics for suffix in ("", "_low", "_high")]
     head = [*keys, *metric_heads, "runs", "remark", "state", "reason", "spread", "choice"]
-    return delimited.as_csv([*head, *(["auto_rule"] if has_auto_rule else []), "caveats", *automatic_keys], lines)
+    if has_auto_rule:
+        head.append("auto_rule")
+    head += ["caveats", *automatic_keys]
+    return delimited.as_csv(head, lines)
 
 
 def _join_distinct(texts: Iterable[str]) -> str:

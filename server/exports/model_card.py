@@ -53,55 +53,52 @@ def page_of(
     model = experiment["model"]
     method = experiment["training"]["method"]
     called = method_in_words(method["name"], experiment)
-    network = {}
+
+    settings: dict[str, object] = {}
     if parameters is not None:
-        network["model"] = f"{_describe_part(part_in_words('model', model['name']), model)}, {parameters:,} parameters"
-    settings = {
-        **network,
-        "method": _describe_part(called, method),
-        **({"aggregation rule": f"auto, {training['auto_rule']}"} if "auto_rule" in training else {}),
-        "participants": f"{training['participants']:,} ({training['mode']})",
-        "rounds": training["rounds"],
-        **({"state of the run": training["state"]} if "state" in training else {}),
-        "fedgen": card["fedgen"],
-    }
-    parts = {key: number for key, number in data.items() if isinstance(number, int) and key != "reading"}
-    samples = ", ".join(f"{number:,} {key}" for key, number in parts.items())
-    described = {
-        "data set": data["dataset"],
-        **({"samples": samples} if samples else {}),
-        **(
-            {"classes, from index 0": _labels(card["classes"])}
-            if card.get("kind") == "model" and "classes" in card
-            else {}
-        ),
-        "SHA-256": data["sha256"] or "kept back",
-    }
+        network = _describe_part(part_in_words("model", model["name"]), model)
+        settings["model"] = f"{network}, {parameters:,} parameters"
+    settings["method"] = _describe_part(called, method)
+    if "auto_rule" in training:
+        settings["aggregation rule"] = f"auto, {training['auto_rule']}"
+    settings["participants"] = f"{training['participants']:,} ({training['mode']})"
+    settings["rounds"] = training["rounds"]
+    if "state" in training:
+        settings["state of the run"] = training["state"]
+    settings["fedgen"] = card["fedgen"]
+
+    # The integers in `data` count the samples of the splits, except for "reading", which is a version.
+    split_sizes = {key: number for key, number in data.items() if isinstance(number, int) and key != "reading"}
+    samples = ", ".join(f"{number:,} {key}" for key, number in split_sizes.items())
+    data_rows = {"data set": data["dataset"]}
+    if samples:
+        data_rows["samples"] = samples
+    if card.get("kind") == "model" and "classes" in card:
+        data_rows["classes, from index 0"] = _labels(card["classes"])
+    data_rows["SHA-256"] = data["sha256"] or "kept back"
+
     metrics = {in_words(name): human_metric(name, value) for name, value in card["metrics"].items()}
     hashes = {name: each["sha256"] for name, each in card["files"].items()}
-    return "\n".join(
-        [
-            f"# {_text(training['name'])}\n",
-            *usage,
-            "## Metrics\n",
-            _table(metrics) if metrics else f"{unmeasured}\n",
-            *([f"{_text(measured_on(card))}\n"] if metrics else []),
-            "## Data\n",
-            _table(described),
-            "## Settings\n",
-            _table(settings),
-            "`card.json` has all of them.\n",
-            "## Limits\n",
-            f"- {card['notice']}",
-            *([f"- {_text(card['membership']['summary'])}"] if "membership" in card else []),
-            f"- {_text(_guarantee(card['privacy']))}",
-            *(f"- {_text(line)}" for line in _by_server(card.get("by_server"))),
-            *([f"- {limit}"] if metrics else []),
-            "",
-            "## Files\n",
-            _table(hashes, ("file", "SHA-256")),
-        ]
-    )
+
+    # The lines are joined by line breaks, so one that ends in its own is followed by an empty line.
+    lines = [f"# {_text(training['name'])}\n", *usage, "## Metrics\n"]
+    if metrics:
+        lines += [_table(metrics), f"{_text(measured_on(card))}\n"]
+    else:
+        lines.append(f"{unmeasured}\n")
+    lines += ["## Data\n", _table(data_rows)]
+    lines += ["## Settings\n", _table(settings), "`card.json` has all of them.\n"]
+
+    lines += ["## Limits\n", f"- {card['notice']}"]
+    if "membership" in card:
+        lines.append(f"- {_text(card['membership']['summary'])}")
+    lines.append(f"- {_text(_guarantee(card['privacy']))}")
+    lines += [f"- {_text(line)}" for line in _by_server(card.get("by_server"))]
+    if metrics:
+        lines.append(f"- {limit}")
+
+    lines += ["", "## Files\n", _table(hashes, ("file", "SHA-256"))]
+    return "\n".join(lines)
 
 
 def _labels(classes: Iterable[str | None]) -> str:

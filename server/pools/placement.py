@@ -138,34 +138,44 @@ def partition_graph(in_weights: Matrix, workers: Sequence[str]) -> list[str]:
     the workers. Simulated annealing then swaps vertices to lower the sum of the squares of what the nodes receive,
     which favours the busiest link.
     """
+    # 1. This order puts neighbours close together, so that its consecutive parts are a good start.
     graph = nx.from_scipy_sparse_array(in_weights)
     order = list(nx.utils.reverse_cuthill_mckee_ordering(graph))
-    volumes = Volumes(
-        in_weights, dict(zip(order, assign_consecutive_to_nodes(np.ones(len(order)), workers), strict=True))
-    )
-    nodes = volumes.nodes
+    initial_nodes = assign_consecutive_to_nodes(np.ones(len(order)), workers)
+    volumes = Volumes(in_weights, dict(zip(order, initial_nodes, strict=True)))
+    nodes = volumes.nodes  # vertex -> node, which `volumes.swap` changes in place
     members = {node: [vertex for vertex in nodes if nodes[vertex] == node] for node in nodes.values()}
+
+    # 2. Anneal. Swaps keep the number of vertices on each node.
     random = Random(0)
     swaps = min(SWAPS_PER_VERTEX * len(nodes), MOST_SWAPS)
-    best = volumes.cost, dict(nodes)
-    heat = max(volumes.received.values(), default=0) / 2
-    for left in range(swaps, 0, -1):
+    best_cost = volumes.cost
+    best_nodes = dict(nodes)
+    initial_temperature = max(volumes.received.values(), default=0) / 2
+    for swaps_left in range(swaps, 0, -1):
+        # Propose to move a vertex to the node of one of its senders, in exchange for any vertex there.
         one = random.randrange(len(nodes))
-        here, there = nodes[one], nodes[random.choice(volumes.senders[one] or [one])]
+        here = nodes[one]
+        there = nodes[random.choice(volumes.senders[one] or [one])]
         if here == there:
             continue
         position = random.randrange(len(members[there]))
         other = members[there][position]
-        before = volumes.cost
+
+        # The Metropolis criterion: a swap that raises the cost is kept with probability exp(-rise / temperature).
+        cost_before = volumes.cost
         volumes.swap(one, other)
-        if volumes.cost - before > heat * left / swaps * random.expovariate(1):
-            volumes.swap(one, other)
+        temperature = initial_temperature * swaps_left / swaps
+        if volumes.cost - cost_before > temperature * random.expovariate(1):
+            volumes.swap(one, other)  # undoes it
             continue
+
         members[there][position] = one
         members[here][members[here].index(one)] = other
-        if volumes.cost < best[0]:
-            best = volumes.cost, dict(nodes)
-    return [best[1][vertex] for vertex in range(len(nodes))]
+        if volumes.cost < best_cost:
+            best_cost = volumes.cost
+            best_nodes = dict(nodes)
+    return [best_nodes[vertex] for vertex in range(len(nodes))]
 
 
 class Volumes:

@@ -45,37 +45,52 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
     """Return the plans of a pretrained model, of a GPU, and of the host of Ray workers, as far as the run has these."""
     if federation.method_traits.own_server:  # whose model is unknown
         return []
-    on_gpu, on_ray = federation.experiment.training.on_gpu, deployment.backend(federation).name == "ray"
+    on_gpu = federation.experiment.training.on_gpu
+    on_ray = deployment.backend(federation).name == "ray"
     pretrained = memory_plan(federation)
     lines = [] if pretrained is None else pretrained.lines()
     if federation.experiment.cross_silo or not (on_gpu or on_ray):
         return lines
+
     nodes = _planned_nodes(federation) if on_ray else []
     workers = sum(node.workers for node in nodes)
     passes = pass_memory(federation, pretrained)
     memory = worker_memory(federation, deployment.loop(federation.experiment), workers, passes)
     remark = "estimated" if passes else "estimated, without activations"
+
     if on_gpu:
         whose = f"the busiest of {format_count(workers, 'worker')}" if on_ray else "the run"
         lines += _table(f"Memory plan for the GPU of {whose} ({remark})", _by_name(memory.device()), "peak")
         lines.append(f"  plus up to {human_bytes(WORKSPACE_BYTES)} for the workspaces of cuBLAS")
+        # Each client keeps `kept_rows` times the model, at 4 bytes per number.
         state_bytes = int(kept_rows(federation) * 4 * federation.learner.model.layout.size * len(federation.counts))
         if state_bytes and not on_ray:
             lines.append(f"  plus {human_bytes(state_bytes)} for the state of all clients, if twice that is left")
     if on_ray:
-        fullest = max(nodes, key=lambda node: node.workers)
-        needs = needs_from(memory, nodes)
-        stored = "data set" if federation.experiment.runtime.is_collective else "object store"
-        rows = {"workers": fullest.workers * needs.per_worker, stored: needs.stored_on(fullest, workers)}
-        if federation.experiment.runtime.is_collective:
-            of_worker = memory.host() + (Counter() if on_gpu else memory.device())
-            rows = {name: fullest.workers * size for name, size in _by_name(of_worker).items()} | {stored: rows[stored]}
-            if object_bytes := ObjectCopies.of(federation).per_process:
-                rows["copies of the model object"] = fullest.workers * object_bytes
-        share = f"{fullest.workers} of {format_count(workers, 'worker')}"
-        lines += _table(f"Memory plan for the host of a node with {share} (estimated)", rows, "total")
-        if head_bytes := ObjectCopies.of(federation).on_head:
-            lines.append(f"  plus up to {human_bytes(head_bytes)} on the head for the model object, while it is sent")
+        lines += _host_plan_lines(federation, memory, nodes, workers)
+    return lines
+
+
+def _host_plan_lines(federation: Federation, memory: WorkerMemory, nodes: Sequence[Node], workers: int) -> list[str]:
+    """Return the plan for the host memory of the node that has the most of the `workers`."""
+    fullest = max(nodes, key=lambda node: node.workers)
+    needs = needs_from(memory, nodes)
+    is_collective = federation.experiment.runtime.is_collective
+    stored = "data set" if is_collective else "object store"
+    rows = {"workers": fullest.workers * needs.per_worker, stored: needs.stored_on(fullest, workers)}
+
+    # With the collective transport, the one row of the workers is broken down by use.
+    if is_collective:
+        on_gpu = federation.experiment.training.on_gpu
+        of_worker = memory.host() + (Counter() if on_gpu else memory.device())
+        rows = {name: fullest.workers * size for name, size in _by_name(of_worker).items()} | {stored: rows[stored]}
+        if object_bytes := ObjectCopies.of(federation).per_process:
+            rows["copies of the model object"] = fullest.workers * object_bytes
+
+    share = f"{fullest.workers} of {format_count(workers, 'worker')}"
+    lines = _table(f"Memory plan for the host of a node with {share} (estimated)", rows, "total")
+    if head_bytes := ObjectCopies.of(federation).on_head:
+        lines.append(f"  plus up to {human_bytes(head_bytes)} on the head for the model object, while it is sent")
     return lines
 
 
@@ -107,6 +122,8 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
     place = exhausted_memory(message) or ("host" if "limit of memory" in limit_reached(error) else "")
     if not place or federation.method_traits.own_server or federation.experiment.cross_silo:
         return message
+
+    # 1. Estimate the uses of the memory that has run out. Without a GPU, the device's part is on the host too.
     experiment = federation.experiment
     parts: Parts = Counter()
     memory = WorkerMemory(federation, {}, assumed_broadcast(federation), workers)
@@ -116,17 +133,22 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
         parts += memory.device()
     if place == "host" and workers:
         parts += memory.host()
+
+    # 2. This estimate omits the activations and what the user's training function keeps, so they get their own advice.
     advice = []
     if experiment.training.batch_size > 1 and (place == "GPU" or not experiment.training.on_gpu):
         advice.append(f"{_lower('training.batch_size', federation)} for fewer activations")
     needed_bytes = max(parts.total(), error.needed_bytes if isinstance(error, OutOfMemory) else 0)
     if experiment.training.fit is not None and needed_bytes > 2 * parts.total():
         advice.append("look at what training.fit keeps on the GPU")
+
+    # 3. Advise on the large uses, the largest first. Uses with the same remedies share a clause.
     uses_by_remedy = defaultdict(list)
     for use, size in parts.most_common():
         if size >= SMALL_SHARE * needed_bytes and (remedies := _remedies(use, federation, workers, place)):
             uses_by_remedy[" or ".join(remedies)].append(f"{use.value} ({human_bytes(size)})")
     advice += [f"for {' and '.join(uses)}, {remedy}" for remedy, uses in uses_by_remedy.items()]
+
     shortage = error.shortage if isinstance(error, OutOfMemory) else message
     return "; ".join([shortage, *(advice or [SMALLER_MODEL])])
 

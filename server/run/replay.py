@@ -73,9 +73,46 @@ def replay(
             f"{folder} was resumed with other initial weights, so its start model is unknown; begin at a checkpoint: "
             "--from-checkpoint (from_checkpoint=True)"
         )
+
     experiment = recorded.experiment({})
     federation = recorded.federation(experiment)
     recorded.check(federation)
+    _check_start_is_known(federation, folder, from_checkpoint)
+
+    # Apply the log to the start model. `last` is the round after which the state stands, and -1 before round 0.
+    last, start = _begin(federation, folder, step) if from_checkpoint else (-1, federation.method.initial_state(0))
+    state = start
+    rounds = 0
+    log = federation.method.log()
+    for round, after in log.replayed(start, path.read_bytes(), step) if log else ():
+        if round > last:  # an entry of the log may change the state between two rounds
+            rounds += 1
+        last = round
+        state = after
+
+    # The log may end before `step` only if the remaining rounds were skipped, and so changed nothing.
+    unlogged = set(range(last + 1, step + 1)) if step is not None else set()
+    if unlogged and not unlogged <= {record.round for record in read_rounds(folder) if record.skipped}:
+        ends = f"with round {last}" if last >= 0 else "before round 0"
+        raise SettingError(f"--step {step}: the log ends {ends}")
+
+    # After the run's last round, the hash must be the one that the run has recorded.
+    sha256 = _digest(federation, folder, state)
+    rounds_run, final_sha256 = _end(folder)
+    # Gossip peers agree only after the drain of a run that has ended.
+    if last == rounds_run - 1 and sha256 != final_sha256 and (not federation.run_info.gossip or _has_ended(folder)):
+        raise FedgenError(
+            f"the log leads to another model than the run had after round {last}: {file_names.UPDATES} is not of this "
+            "run, or was made by another version of fedgen"
+        )
+
+    if out is not None:
+        write_model(Path(out), federation, state["model"], {"sha256": sha256})
+    return Replayed(federation.to_state_dict(state["model"]), last, rounds, sha256, final_sha256 == sha256)
+
+
+def _check_start_is_known(federation: Federation, folder: Path, from_checkpoint: bool) -> None:
+    """Raise SettingError unless the initial model, or else a checkpoint, is a state from which the log continues."""
     if federation.method.setup_rounds and federation.run_info.gossip:
         raise SettingError(f"{folder} cannot be replayed: its peers start from an exchange that the log does not hold")
     if federation.method.setup_rounds and not from_checkpoint:
@@ -87,27 +124,6 @@ def replay(
         raise SettingError(
             "--from-checkpoint: the peers of a checkpoint differ by the messages in flight; leave it out"
         )
-    last, start = _begin(federation, folder, step) if from_checkpoint else (-1, federation.method.initial_state(0))
-    state, rounds = start, 0
-    log = federation.method.log()
-    for round, after in log.replayed(start, path.read_bytes(), step) if log else ():
-        rounds += round > last  # an entry of the log may change the state between two rounds
-        last, state = round, after
-    beyond = set(range(last + 1, step + 1)) if step is not None else set()
-    if beyond and not beyond <= {record.round for record in read_rounds(folder) if record.skipped}:
-        ends = f"with round {last}" if last >= 0 else "before round 0"
-        raise SettingError(f"--step {step}: the log ends {ends}")
-    sha256 = _digest(federation, folder, state)
-    rounds_run, ended_in = _end(folder)
-    # Gossip peers agree only after the drain of a run that has ended.
-    if last == rounds_run - 1 and sha256 != ended_in and (not federation.run_info.gossip or _has_ended(folder)):
-        raise FedgenError(
-            f"the log leads to another model than the run had after round {last}: {file_names.UPDATES} is not of this "
-            "run, or was made by another version of fedgen"
-        )
-    if out is not None:
-        write_model(Path(out), federation, state["model"], {"sha256": sha256})
-    return Replayed(federation.to_state_dict(state["model"]), last, rounds, sha256, ended_in == sha256)
 
 
 def _digest(federation: Federation, folder: Path, state: Tensors) -> str:

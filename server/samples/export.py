@@ -81,13 +81,19 @@ def _of_torch(card: Mapping[str, Any]) -> Iterator[str]:
     printed = f"print({'images' if images else 'x'}.shape, [generator.classes[label] for label in labels])\n"
     kind = "images" if images else "samples"
     torch = needed_torch(card["programs"])
-    labelled, labels, option = ("labelled ", '"balanced", ', "--balanced ") if card["conditional"] else ("", "", "")
+    labelled = "labelled " if card["conditional"] else ""
+    labels = '"balanced", ' if card["conditional"] else ""
+    option = "--balanced " if card["conditional"] else ""
+
+    # The first example samples through the folder's generator.py.
     yield f"A trained generator of {labelled}{kind}. It needs {torch}, not fedgen, and no data. In this folder:\n"
     yield f"```python\n{ALONE.format(labels=labels)}{shown}{printed}```\n"
     if not _own_code(card):
         yield f"`fedgen sample . --n 20 {option}--seed 0 --out samples.npz` draws the same samples.\n"
     if images:
         yield 'Pillow saves an image: `Image.fromarray(images[0].numpy()).save("first.png")`.\n'
+
+    # The second one calls the traced network, which takes the number of a generator if there are several.
     yield "The network itself, from noise and the numbers of classes:\n"
     number = ", torch.tensor(0)" if card["generators"] > 1 else ""
     steps = [

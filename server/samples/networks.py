@@ -161,10 +161,13 @@ CODE = "generator.py"
 def programs_of(sampler: Sampler) -> tuple[dict[str, bytes], dict[str, Json]] | None:
     """({file: its contents}, what the card says of them); None where torch cannot follow one of them."""
     form = sampler.form
+
+    # Tracing needs example inputs: a batch of two samples, and the number of a generator or of a jury member.
     random = torch.Generator().manual_seed(0)
     noise, x = (torch.randn(2, *shape, generator=random) for shape in ((form.latent,), form.shape))
     y = torch.zeros(2, dtype=torch.int64)
     number = torch.tensor(0)
+
     several = len(sampler.tensors) > 1
     wanted: dict[str, tuple[nn.Module, tuple[Tensor, ...]]] = {
         GENERATOR_PROGRAM: (_drawing(sampler), (noise, y, number) if several else (noise, y))
@@ -174,18 +177,21 @@ def programs_of(sampler: Sampler) -> tuple[dict[str, bytes], dict[str, Json]] | 
     widths = [each.width(form.shape) for each in form.variations]
     if widths:
         wanted[VARY] = (Varying(form, widths), (x, torch.rand(2, sum(widths), generator=random)))
+
+    # The export needs every program, and each must take whole batches.
     files = {}
     for name, (module, inputs) in wanted.items():
         program = program_of(module.eval(), *inputs)
-        if program is None or program[1]:
+        if program is None:
             return None
-        files[name] = program[0]
+        contents, takes_one_sample = program
+        if takes_one_sample:
+            return None
+        files[name] = contents
+
     parts = {"generator": GENERATOR_PROGRAM, "jury": JURY_PROGRAM, "vary": VARY}
-    return files, {
-        **{part: name if name in files else None for part, name in parts.items()},
-        "uniforms": [*widths],
-        "torch": VERSION,
-    }
+    file_by_part = {part: name if name in files else None for part, name in parts.items()}
+    return files, {**file_by_part, "uniforms": [*widths], "torch": VERSION}
 
 
 def _drawing(sampler: Sampler) -> nn.Module:

@@ -73,24 +73,30 @@ def rejection_sample(
     """Draw one sample that `fits` for each of labels[n] by rejection. `relabelled` may give redraws new labels."""
     x = draw(labels, seed)
     y = labels.clone()
-    missing = torch.from_numpy(np.flatnonzero(~fits(x, y)))
-    again = len(missing)
+    missing = torch.from_numpy(np.flatnonzero(~fits(x, y)))  # the places that still need a sample
+    rejected = len(missing)
     drawn = len(y)
-    fitting = drawn - again
+    fitting = drawn - rejected
+
     while len(missing):
-        if again > MOST_AGAIN * len(y) + AT_ONCE:
+        if rejected > MOST_AGAIN * len(y) + AT_ONCE:
             raise SettingError(
                 f"{fitting} of {drawn:,} rows that were drawn satisfy the rules and conditions, and {len(y)} are "
                 "wanted; ask for fewer, or for a condition that more rows meet"
             )
+
+        # Draw so many candidates per place that two should fit, at the acceptance rate so far, within one batch.
         seed = _derive_seed(seed)
-        places = missing.repeat(max(1, min(AT_ONCE // len(missing), 2 * drawn // max(fitting, 1))))
+        candidates_per_place = max(1, min(AT_ONCE // len(missing), 2 * drawn // max(fitting, 1)))
+        places = missing.repeat(candidates_per_place)
         new_y = labels[places] if relabelled is None else relabelled(len(places), seed)
         new_x = draw(new_y, seed)
         good = torch.from_numpy(np.flatnonzero(fits(new_x, new_y)))
         drawn += len(new_y)
         fitting += len(good)
-        again += len(new_y) - len(good)
+        rejected += len(new_y) - len(good)
+
+        # With fixed labels, a place takes the first of its own candidates that fits. With new labels, any will do.
         if relabelled is None:
             filled, first = np.unique(places[good].numpy(), return_index=True)
             good = good[torch.from_numpy(first)]
@@ -101,7 +107,7 @@ def rejection_sample(
         x[into] = new_x[good]
         y[into] = new_y[good]
         missing = missing[~torch.isin(missing, into)]
-    return AcceptedSamples(x, y, again)
+    return AcceptedSamples(x, y, rejected)
 
 
 def _derive_seed(seed: int) -> int:

@@ -79,7 +79,10 @@ def draw_heat_map(heat_map: HeatMap, worst_and_best: tuple[float, float], width:
     values = heat_map.values
     worst_at = heat_map.worst_at
     columns = len(heat_map.columns)
-    opacities = FAINT + (FULL - FAINT) * np.clip((values - worst) / ((best - worst) or 1.0), 0, 1)
+    span = (best - worst) or 1.0  # all values may be equal
+    opacities = FAINT + (FULL - FAINT) * np.clip((values - worst) / span, 0, 1)
+
+    # 1. Lay out the canvas. All columns have one width, which fits every cell and every unbreakable piece of a name.
     down = name_axis(heat_map.rows, downwards=True, most=len(heat_map.rows), length=MAX_TEXT_LENGTH)
     across = name_axis(heat_map.columns, most=columns, length=MAX_TEXT_LENGTH)
     left = max(room(down), breadth(heat_map.down) + 2 * GAP)
@@ -92,9 +95,13 @@ def draw_heat_map(heat_map: HeatMap, worst_and_best: tuple[float, float], width:
     top = HEAD + LINE_HEIGHT * max(map(len, heads))
     canvas = Canvas(left + cell * columns + separation, top + ROW * len(heat_map.rows) + GAP)
     plot = Plot(canvas, PlotFrame(left, top, left + cell * columns, canvas.height - GAP), across, down)
+
+    # 2. Colour the cells. Positions in the plot count columns, so the gap is converted to a fraction of one.
     plot.raster(opacities[:, :worst_at])
     if separation:
         plot.raster(opacities[:, worst_at:], worst_at + separation / cell)
+
+    # 3. Name the rows and columns. A wrapped name grows upwards from its last line.
     plot.name_y(colour="ink")
     canvas.add(TextLine(left - GAP, top - 9, heat_map.down, "muted", "end"))  # in the corner, as in a table
     canvas.add(TextLine(left + cell * worst_at / 2, HEAD - 9, heat_map.across, "muted", "middle"))
@@ -102,6 +109,8 @@ def draw_heat_map(heat_map: HeatMap, worst_and_best: tuple[float, float], width:
         middle = left + cell * (column + 0.5) + (separation if column == worst_at else 0)
         for line, words in enumerate(reversed(lines)):
             canvas.add(TextLine(middle, top - 9 - line * LINE_HEIGHT, words, "ink", "middle"))
+
+    # 4. Write the values, or the words that stand for them.
     for (row, column), value in np.ndenumerate(values):
         words = heat_map.words.get((row, column), "" if np.isnan(value) else _format_cell(value))
         shift = separation / cell if column == worst_at else 0.0

@@ -171,11 +171,18 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     plain = federation.method_traits.gradients and not untested and not gossip
     if accuracy is None or federation.dataset.kind != "classes" or plain or PERSONALISED in record.metrics:
         return None
-    y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
-    scores = (accuracy, same), (record.metrics.get("balanced_accuracy") or 0.0, 1 / len(y[y >= 0].unique()))
+
+    # A constant prediction has the accuracy of the majority class, and a balanced accuracy of 1 / classes.
+    # The model fails only if both scores do.
+    y = federation.dataset.test_y
+    majority_share = federation.dataset.baseline or 0.0
+    balanced_accuracy = record.metrics.get("balanced_accuracy") or 0.0
+    class_count = len(y[y >= 0].unique())
+    scores = (accuracy, majority_share), (balanced_accuracy, 1 / class_count)
     for score, chance in scores:
         if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
             return verdict
+
     if gossip:
         remedy = _advise_gossip(federation)
     elif untested:
@@ -189,8 +196,8 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     name = experiment.training.method.name
     return Verdict(
         "fails",
-        f"{name!r} has an accuracy of {100 * accuracy:.1f} %, against {100 * same:.1f} % for the majority class: "
-        f"{remedy}",
+        f"{name!r} has an accuracy of {100 * accuracy:.1f} %, against {100 * majority_share:.1f} % for the majority "
+        f"class: {remedy}",
     )
 
 

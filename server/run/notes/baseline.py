@@ -60,6 +60,8 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     It names the likely cause, unless a `cause` is known.
     """
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
+
+    # 1. A generator is compared with a Gaussian. A model that `alternates` is a GAN.
     if federation.alternates and not getattr(federation.learner.model.skeleton, "conditional", True):
         return ""  # its samples have no labels from which a classifier could learn
     if defeat := describe_gaussian_defeat(metrics):
@@ -67,21 +69,29 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         return Topic.WEAK_GENERATOR.warning(f"{defeat}; {remedy}")
     if federation.alternates and len(federation.dataset.classes) == 1:  # a GAN on samples without labels
         return ""
-    y, is_personalised = federation.dataset.test_y, PERSONALISED in metrics and not federation.run_info.cross_silo
+
+    # 2. Choose the targets and metrics. Personalised models are judged on the clients' local test sets, by their
+    # metrics under the plain names.
+    y = federation.dataset.test_y
+    is_personalised = PERSONALISED in metrics and not federation.run_info.cross_silo
     if is_personalised:
         y = _local_test_targets(federation)
         names = {MetricName.of(name): value for name, value in metrics.items()}
         metrics = {
             name.measure: value for name, value in names.items() if name == MetricName(name.measure).personalised
         }
+
+    # The metric "loss" is comparable with a constant's only if it is the standard loss of its name.
     section = federation.experiment.model
-    is_changed = (
+    is_loss_modified = (
         section.class_weights is not None or section.label_smoothing or federation.experiment.training.compute_loss
     )
     if federation.custom_evaluation:  # whose metrics may be defined in any way
         return ""
-    if "loss" in metrics and not is_changed:
+    if "loss" in metrics and not is_loss_modified:
         metrics.setdefault(section.loss_name, metrics["loss"])
+
+    # 3. Compare with the best constant prediction.
     verdict = None if federation.method_traits.own_data else beats_constant(federation.dataset, metrics, y)
     if verdict is None or verdict.holds:
         return ""
@@ -90,6 +100,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
             f"whether the model has learned anything could not be tested: {verdict.reason}; add more varied "
             "test samples"
         )
+
     constant = CONSTANTS[federation.dataset.kind]
     scored = "this is each client's own model on its local test set" if is_personalised else ""
     parts = [
@@ -201,6 +212,8 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     experiment = federation.experiment
     losses = [loss for record in records if (loss := record.metrics.get("train_loss")) is not None]
     trained = [record for record in records if record.round >= 0]
+
+    # The first cause that applies is named. These causes lie in the setup of the run, whatever its loss did.
     if 2 * (skipped := sum(record.skipped for record in trained)) > len(trained):
         rounds = format_count(len(trained), "round")
         return f"{skipped} of {rounds} had too few updates and changed nothing: see the report for the missing ones"
@@ -214,15 +227,21 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
         return "the privacy noise may be too large for this number of clients and samples: add more, or lower the noise"
+
+    # The training has diverged, at its end or on the way.
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):
         scale = "" if experiment.data.standardise is True else ", or scale the inputs"
         return f"the training loss has grown: lower training.optimizer.lr{scale}"
     if losses and 0 < EXPLODED * loss_of_guess(federation) < max(losses):
         return f"the training loss reached {max(losses):.3g}, far above that of a guess: {LOWER_RATE}"
+
+    # A constant prediction is hard to beat on these data.
     if (federation.dataset.baseline or 0) >= IMBALANCED and experiment.model.class_weights is None:
         return "the classes are imbalanced: see the metrics balanced_accuracy and auc, and model.class_weights"
     if _is_sparse(federation.dataset):
         return "most labels or pixels are of one class, which is then a good guess: train longer, or weight the loss"
+
+    # What remains is told apart by how far the training loss has fallen: underfitting, overfitting, or no progress.
     if losses and losses[-1] < 0.7 * losses[0]:
         if _underfits(federation, losses[-1], final_metrics(records).get("loss")):
             scale = "" if experiment.data.standardise is True else ", or standardise the inputs and numeric targets"
