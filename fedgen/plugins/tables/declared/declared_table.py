@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 
 from fedgen.errors import ErrorCollector, SettingError, suggest
@@ -16,9 +15,6 @@ from fedgen.plugins.tables.columns import NOTATION_PARSERS, AmbiguousCell, kind_
 from fedgen.plugins.tables.dates import BIRTH_SERIALS, SERIALS, serials_of
 from fedgen.plugins.tables.declared.schema_file import Declaration, DeclaredColumn
 from fedgen.plugins.tables.value_replacements import Same, replace_equivalent_cells, with_same_numbers
-
-CELLS_FOR_FORMAT = 1000
-"""The number of cells from which a column's date format is inferred."""
 
 
 def declared_table(
@@ -141,7 +137,7 @@ def _parse_temporal(
     written = {cell: repr(value) for cell, value in numbers.items()}
     format = column.format or ""
     if not format and isinstance(kind, NotationKind):
-        format = kind.format(name, [*islice(cells, CELLS_FOR_FORMAT)])
+        format = kind.format(name, cells)  # one cell alone may show whether the day or the month comes first
     return replace(
         table,
         columns={**table.columns, name: [written.get(cell, cell) for cell in table.columns[name]]},

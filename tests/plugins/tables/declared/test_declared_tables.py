@@ -342,3 +342,18 @@ def test_the_decimal_mark_of_a_schema_applies_to_ambiguous_files(tmp_path: Path)
         load(tmp_path, "table", path="open.csv", schema="none.toml")
     assert load(tmp_path, "table", path="open.csv", schema="comma.toml").x[:, 0].min() >= 1000
     assert load(tmp_path, "table", path="shown.csv", schema="comma.toml").x[:, 0].max() < 9
+
+
+def test_the_date_format_is_inferred_from_all_cells(tmp_path: Path) -> None:
+    # Only the last cell of each column shows that the month comes first, so a sample would nearly always miss it.
+    times = [f"04/{1 + row % 12:02}/2024 {row // 720:02}:{row // 12 % 60:02}" for row in range(6000)]
+    times.append("04/13/2024 00:00")
+    names = ("ordered", "sent", "paid")
+    rows = [f"{time},{time},{time},{'ab'[row % 2]}" for row, time in enumerate(times)]
+    write(tmp_path, "table.csv", [",".join([*names, "y"]), *rows])
+    dates = [f'{name} = {{ type = "date and time", range = ["2024-01-01", "2024-12-31"] }}' for name in names]
+    label = 'y = { type = "category", categories = ["a", "b"] }'
+    write(tmp_path, "orders.schema.toml", ['label = "y"', "[columns]", *dates, label])
+
+    data = load(tmp_path, "table", schema="orders.schema.toml")
+    assert data.schema.form.cells == dict.fromkeys(names, "MM/DD/YYYY")
