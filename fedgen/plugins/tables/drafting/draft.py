@@ -94,8 +94,10 @@ def draft_of(
 
     # 1. Parse the distinct cells of each column. The columns of the owner and of the split get no declaration.
     cells = {name: Cells.of(column, MISSING) for name, column in raw.columns.items()}
-    table, ambiguous_dates = _read(raw, cells, {name for name in (label, client) if name}, decimal)
-    test = next((name for name, column in cells.items() if {*map(str.lower, column.names[:3])} in SPLITS), None)
+    named = {name for name in (label, client) if name}
+    table, ambiguous_dates = _read(raw, cells, named, decimal)
+    splits = (name for name, column in cells.items() if {*map(str.lower, column.names[:3])} in SPLITS)
+    test = next((name for name in splits if name not in named), None)
     numbers = {name: replace(column, names=tuple(table.columns[name])) for name, column in cells.items()}
     sentinels = {name: _count_sentinels(table, name, column, numbers[name]) for name, column in cells.items()}
     facts = {}

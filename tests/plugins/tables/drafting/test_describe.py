@@ -21,6 +21,7 @@ from fedgen.errors import SettingError
 from fedgen.files.categories import reading
 from fedgen.plugins.tables.cells import cells_of, file_cells
 from fedgen.plugins.tables.drafting import draft as describe
+from fedgen.plugins.tables.drafting.describe import describe_data
 from fedgen.plugins.tables.drafting.draft import draft_schema
 from fedgen.server.cli import main
 
@@ -242,3 +243,14 @@ def test_a_column_with_one_value_is_the_same_with_a_drafted_schema(cells: list[s
     assert declared.schema.features == alone.schema.features
     cells_by_column = cells_of(declared.schema, declared.x.numpy(), declared.y.numpy())
     assert len(cells) > 1 or {*cells_by_column["only"].astype(str).tolist()} == {*cells}, "synthetic rows have it"
+
+
+def with_split_column(folder: Path, cells: list[str]) -> Path:
+    rows = [f"{row * 7 % 23},{cells[row % len(cells)]},{'ab'[row % 2]}" for row in range(60)]
+    return write(folder, "t.csv", ["x,split,y", *rows])
+
+
+@pytest.mark.parametrize("role", ["label", "client"])
+def test_a_column_with_a_named_role_is_not_the_test_column(role: str, tmp_path: Path) -> None:
+    path = with_split_column(tmp_path, ["train", "train", "test"])
+    assert describe_data(path, **{role: "split"}).draft.roles == {"label": "y", role: "split"}
