@@ -96,8 +96,7 @@ def draft_of(
     cells = {name: Cells.of(column, MISSING) for name, column in raw.columns.items()}
     named = {name for name in (label, client) if name}
     table, ambiguous_dates = _read(raw, cells, named, decimal)
-    splits = (name for name, column in cells.items() if {*map(str.lower, column.names[:3])} in SPLITS)
-    test = next((name for name in splits if name not in named), None)
+    test = next((name for name, column in cells.items() if name not in named and _is_split(column)), None)
     numbers = {name: replace(column, names=tuple(table.columns[name])) for name, column in cells.items()}
     sentinels = {name: _count_sentinels(table, name, column, numbers[name]) for name, column in cells.items()}
     facts = {}
@@ -190,6 +189,11 @@ def _rule_line(suggestion: SuggestedRule) -> str:
 
 
 SPLITS = ({"train", "test"}, {"training", "test"})
+
+
+def _is_split(column: Cells) -> bool:
+    """Return whether the cells of a column, in any letter case, are exactly the words of one of the `SPLITS`."""
+    return {cell.lower() for cell in column.names} in SPLITS
 
 
 def _column_named(name: str | None, table: CellTable, path: Path) -> str | None:

@@ -254,3 +254,15 @@ def with_split_column(folder: Path, cells: list[str]) -> Path:
 def test_a_column_with_a_named_role_is_not_the_test_column(role: str, tmp_path: Path) -> None:
     path = with_split_column(tmp_path, ["train", "train", "test"])
     assert describe_data(path, **{role: "split"}).draft.roles == {"label": "y", role: "split"}
+
+
+@pytest.mark.parametrize(
+    ("cells", "test"),
+    [
+        (["train", "test"], "split"),
+        (["Train", "train", "TRAIN", "test"], "split"),
+        (["Train", "train", "test", "bus", "car"], None),
+    ],
+)
+def test_the_test_column_is_recognised_by_all_its_cells(cells: list[str], test: str | None, tmp_path: Path) -> None:
+    assert draft_schema(with_split_column(tmp_path, cells)).roles.get("test") == test
