@@ -34,8 +34,8 @@ def describe_data(
     table = samples_of(read_table(path, header), CURRENT_READER)
     draft = draft_of(table, path, label, client, decimal)
 
-    # Load the table as a run would, with the draft's roles. If the draft has no label, the last column stands in.
-    label = str(draft.roles.get("label") or [*table.columns][-1])
+    # Load the table as a run would, with the draft's roles. Without a label, the last declared column stands in.
+    label = str(draft.roles.get("label") or [*draft.columns][-1])
     is_classification = draft.columns[label][0].get("type") in ("category", "yes/no")
     source = OwnTable(
         path=path.name,

@@ -114,6 +114,8 @@ def draft_of(
             is_identifier=name in table.hidden or (not has_notation and is_identifier(name, texts, codes=True)),
             open=name in ambiguous_dates,
         )
+    if not facts:
+        raise SettingError(f"{path} has no column besides those of the owners or the split; add features and a label")
 
     # 2. Choose the label, and guess the type of each column.
     label_problem = ""

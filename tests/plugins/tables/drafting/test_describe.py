@@ -266,3 +266,15 @@ def test_a_column_with_a_named_role_is_not_the_test_column(role: str, tmp_path: 
 )
 def test_the_test_column_is_recognised_by_all_its_cells(cells: list[str], test: str | None, tmp_path: Path) -> None:
     assert draft_schema(with_split_column(tmp_path, cells)).roles.get("test") == test
+
+
+@pytest.mark.parametrize(("name", "cells"), [("split", ["train", "train", "test"]), ("client", ["north", "south"])])
+def test_a_table_without_a_label_may_end_with_its_split_or_owner(name: str, cells: list[str], tmp_path: Path) -> None:
+    rows = [f"{row * 7 % 23},{row * 1.37:.2f},{cells[row % len(cells)]}" for row in range(60)]
+    description = describe_data(write(tmp_path, "t.csv", [f"x,y,{name}", *rows]))
+    assert "label" not in description.draft.roles
+    assert description.remarks[0].startswith("name it: ")
+    assert [column.name for column in description.overview] == ["x", "y", name]
+
+    with pytest.raises(SettingError, match="no column besides those of the owners or the split"):
+        describe_data(write(tmp_path, "one.csv", [name, *cells]))
