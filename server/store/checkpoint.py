@@ -6,7 +6,7 @@ import errno
 import json
 import shlex
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -28,14 +28,16 @@ from fedgen.files.shared.outages import list_folder, reading, with_retries
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
-from fedgen.server.store.client_store import PIECE_BYTES, ClientStore, Unreadable
+from fedgen.server.store.client_store import PACKED_BYTES, PIECE_BYTES, ClientStore, Unreadable
 from fedgen.server.store.file_names import CHECKPOINTS
 from fedgen.server.store.old_formats import FORMAT, check_format, checkpoint_group
-from fedgen.server.store.tensor_file import Pieces, Storable
+from fedgen.server.store.tensor_file import PEER_GROUPS, Pieces, RowChecksums, Storable, verify_rows
 from fedgen.server.store.tensor_file import digest as digest
 from fedgen.server.store.tensor_file import save_tensors as save_tensors
 
 T = TypeVar("T")
+
+MISMATCH = "its contents do not match its checksum"
 
 StateTree = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
 
@@ -208,13 +210,8 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
     with writing(home):
         with_retries(partial(make_folder, home))
 
-    def metadata(checksum: str) -> dict[str, str]:
-        devices = {"on_host": run_state.on_host} if run_state.on_host else {}
-        text = json.dumps({"format": FORMAT, "round": run_state.round, "sha256": checksum, **vars(facts), **devices})
-        return {"fedgen": text, "sha256": _sha256(text)}
-
     newest = home / f"round-{run_state.round:06d}.safetensors"
-    with_retries(lambda: save_tensors(newest, run_state.tensors(), metadata))
+    with_retries(partial(_write, newest, run_state, facts))
     kept = [path for path in newest_first(folder) if path <= newest][:keep]
     with writing(home):
         for path in list_folder(home, "round-*"):
@@ -222,6 +219,25 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
                 with_retries(partial(path.unlink, missing_ok=True))
     if run_state.clients.has_files:
         run_state.clients.keep(_needed_rows(folder))
+
+
+def _write(path: Path, run_state: RunState, facts: CheckpointInfo) -> None:
+    tensors, rows = run_state.tensors(), None
+    models = run_state.state.get("model")
+    if models is not None and models.dim() > 1 and models.nbytes > PACKED_BYTES:  # those of gossip peers
+        rows = RowChecksums(tensors)
+        tensors = rows.tensors
+
+    def metadata(checksum: str) -> dict[str, str]:
+        described = {"format": FORMAT, "round": run_state.round, "sha256": checksum, **vars(facts)}
+        if run_state.on_host:
+            described["on_host"] = run_state.on_host
+        if rows is not None:
+            described["row_checksums"] = rows.to_json()
+        text = json.dumps(described)
+        return {"fedgen": text, "sha256": _sha256(text)}
+
+    save_tensors(path, tensors, metadata)
 
 
 def _needed_rows(folder: Path) -> dict[str, set[int]]:
@@ -290,12 +306,39 @@ def load_last(folder: Path) -> RunState | None:
 
     Client state in files is read and verified only when it is taken, which may raise Unreadable.
     """
+    return _load_last(folder, lambda path: _load(path, mapped=False)[0])
+
+
+def load_peer(folder: Path, peer: int, common: Collection[str]) -> RunState | None:
+    """Like `load_last`, but load only client state and one gossip peer's state, with the entries `common` to all."""
+
+    def row_of(name: str) -> int | None:
+        return peer if name.startswith("state/") and name.removeprefix("state/") not in common else None
+
+    def load(path: Path) -> RunState:
+        metadata, tensors = _open(path)
+        if checksums := metadata.get("row_checksums"):
+            for name in checksums:
+                verify_rows(name, tensors[name], checksums[name], row_of(name))
+        else:  # a small checkpoint, or one of an earlier version
+            _verify_whole(metadata, tensors)
+        chosen = {
+            checkpoint_group(name): tensor if row_of(name) is None else tensor[peer]
+            for name, tensor in tensors.items()
+            if name.startswith(PEER_GROUPS)
+        }
+        return RunState.restore(metadata["round"], chosen, path.parent)
+
+    return _load_last(folder, load)
+
+
+def _load_last(folder: Path, load: Callable[[Path], RunState]) -> RunState | None:
     for is_last_try in (False, True):  # a running run replaces its checkpoints
         paths = newest_first(folder)
         if not paths:
             break
         try:
-            return _load(paths[0], mapped=False)[0]
+            return load(paths[0])
         except SettingError:
             raise
         except (SafetensorError, OSError, ValueError, KeyError) as error:
@@ -312,16 +355,28 @@ def newest_first(folder: Path) -> list[Path]:
     return list_folder(folder / CHECKPOINTS, "round-*.safetensors")[::-1]
 
 
-def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
+def _open(path: Path) -> tuple[dict[str, Any], Tensors]:
+    """Return the verified metadata of a checkpoint, and its tensors, which are mapped and not read yet."""
+
     def read(file: Any) -> tuple[dict[str, str], Tensors]:
         return file.metadata(), {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
 
     described, tensors = read_tensor_file(path, read)
     metadata = json.loads(described["fedgen"])
     check_format(metadata.get("format"), path)
-    written = described.get("sha256")  # earlier versions have none
-    if digest(tensors) != metadata["sha256"] or written not in (None, _sha256(described["fedgen"])):
-        raise ValueError("its contents do not match its checksum")
+    if described.get("sha256") not in (None, _sha256(described["fedgen"])):  # earlier versions have none
+        raise ValueError(MISMATCH)
+    return metadata, tensors
+
+
+def _verify_whole(metadata: Mapping[str, Any], tensors: Tensors) -> None:
+    if digest(tensors) != metadata["sha256"]:
+        raise ValueError(MISMATCH)
+
+
+def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
+    metadata, tensors = _open(path)
+    _verify_whole(metadata, tensors)
     facts = CheckpointInfo(
         offsets=metadata["offsets"],
         identity=metadata["identity"],

@@ -6,6 +6,7 @@ import hashlib
 import json
 import struct
 import sys
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
@@ -15,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.arrays import Array
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import on_host
 from fedgen.parameters import ALIGNMENT_BYTES
@@ -28,6 +30,11 @@ DTYPES = {
 """The names of the dtypes in the safetensors format."""
 
 HEADER_SIZE = struct.Struct("<Q")
+
+PEER_GROUPS = ("state/", "client/")
+"""The tensors of a checkpoint from which a peer's model is made."""
+
+CHECKSUM = np.dtype(">u4")
 
 
 @dataclass(frozen=True)
@@ -106,6 +113,7 @@ def _offsets(tensors: Storable) -> dict[str, tuple[int, int]]:
 
 
 def _bytes_of(tensor: Tensor | Pieces) -> Iterator[memoryview]:
+    """Yield the little-endian bytes of each piece."""
     for piece in tensor.pieces if isinstance(tensor, Pieces) else (tensor,):
         if piece.numel():  # torch cannot view an empty tensor as bytes
             dense = on_host(piece.detach()).contiguous()
@@ -113,3 +121,57 @@ def _bytes_of(tensor: Tensor | Pieces) -> Iterator[memoryview]:
             if sys.byteorder == "big":
                 flat = np.ascontiguousarray(flat.reshape(-1, piece.element_size())[:, ::-1]).reshape(-1)
             yield flat.data
+
+
+class RowChecksums:
+    """A CRC-32 for each row of the tables in "state/", and one for each other tensor of the PEER_GROUPS.
+
+    With them, one gossip peer's state can be read alone. They are computed while `tensors` are written, so that
+    tables on the nodes are fetched only once.
+    """
+
+    def __init__(self, tensors: Storable) -> None:
+        self.tensors = dict(tensors)
+        self._checksums: dict[str, Array] = {}
+        for name, tensor in tensors.items():
+            if name.startswith(PEER_GROUPS):
+                self._checksums[name] = np.zeros(tensor.shape[0] if _has_rows(name, tensor) else 1, CHECKSUM)
+                self.tensors[name] = Pieces(tuple(tensor.shape), tensor.dtype, self._checked_pieces(name, tensor))
+
+    def _checked_pieces(self, name: str, tensor: Tensor | Pieces) -> Iterator[Tensor]:
+        checksums, first_row = self._checksums[name], 0
+        for piece in map(on_host, tensor.pieces if isinstance(tensor, Pieces) else [tensor]):
+            if _has_rows(name, tensor):
+                checksums[first_row : first_row + len(piece)] = [_checksum(row) for row in piece]
+                first_row += len(piece)
+            else:
+                checksums[0] = _checksum(piece, int(checksums[0]))
+            yield piece
+
+    def to_json(self) -> dict[str, str]:
+        """Return them in hexadecimal, whose length is the same before the tensors are written."""
+        return {name: checksums.tobytes().hex() for name, checksums in self._checksums.items()}
+
+
+def verify_rows(name: str, tensor: Tensor, stored: str, row: int | None) -> None:
+    """Raise ValueError unless one row of a table, or else a whole tensor, matches its entry of `to_json`."""
+    checksums = np.frombuffer(bytes.fromhex(stored), CHECKSUM).tolist()
+    if not _has_rows(name, tensor):
+        is_intact = [_checksum(tensor)] == checksums
+    elif row is None:
+        is_intact = [*map(_checksum, tensor)] == checksums
+    else:
+        is_intact = len(tensor) == len(checksums) and _checksum(tensor[row]) == checksums[row]
+    if not is_intact:
+        raise ValueError(f"{name} does not match its checksum")
+
+
+def _has_rows(name: str, tensor: Tensor | Pieces) -> bool:
+    return name.startswith("state/") and len(tensor.shape) > 1
+
+
+def _checksum(tensor: Tensor, earlier: int = 0) -> int:
+    checksum = earlier
+    for data in _bytes_of(tensor):
+        checksum = zlib.crc32(data, checksum)
+    return checksum

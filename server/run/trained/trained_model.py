@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.clients.evaluate import state_of
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Samples
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import RawSamples
@@ -68,33 +68,35 @@ class StoredModels:
     counts: Tensor
     example_data: Dataset
     components: Components
-    run_state: RunState
 
     @classmethod
     def of(cls, folder: Path, experiment: Experiment, example_data: Dataset) -> StoredModels:
-        """Load the newest checkpoint. Raises SettingError if there is none."""
+        """Prepare to read the newest checkpoint. Raises SettingError if there is none."""
         partition = read_object(folder / file_names.PARTITION)
         counts = torch.tensor(partition.get("samples") or [sum(each) for each in partition["counts"]])
-        run_state = checkpoint.load_last(folder)
-        if run_state is None:
-            raise SettingError(f"{folder} has no checkpoint yet; runtime.checkpoint_every sets when one is written")
+        if not checkpoint.newest_first(folder):
+            raise _no_checkpoint(folder)
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
         needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
         probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
         if probe is not None and (experiment.training.compute_loss or experiment.model.local_tensors):
-            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, run_state))
+            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment))
         with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
             components = Components(
                 with_values(experiment, training={"device": "cpu"}), example_data, counts, None, probe
             )
-        return cls(folder, partition, counts, example_data, components, run_state)
+        return cls(folder, partition, counts, example_data, components)
+
+    @lazy_property
+    def run_state(self) -> RunState:
+        return _found(self.folder, checkpoint.load_last(self.folder))
 
     def row(self, client: str | int | None = None, best: bool = False) -> Tensor:
         """Return row[d] of the global model, of a client's own one, or of the best round."""
         if client is not None and best:
             raise SettingError(ONE_BEST)
         if client is not None:
-            return self._own_row(client)
+            return self._own_row(self._block_of(client))
         if best and not self.run_state.best:
             raise SettingError(f"{self.folder} has no best round, as it has no validation samples; set data.validation")
         if best:
@@ -106,24 +108,25 @@ class StoredModels:
 
     def own_model(self, client: str | int) -> Tensors:
         """Return {name: tensor} of a client's own model, given its name or number."""
-        tensors = self.components.to_state_dict(self._own_row(client))
+        block = self._block_of(client)
+        tensors = self.components.to_state_dict(self._own_row(block))
         learner = self.components.learner
         if not learner.model.local_statistics:
             return tensors
-        local_tensors = learner.trainer.buffers_of(self._block_of(client))
+        local_tensors = learner.trainer.buffers_of(block)
         prefix = "model." if isinstance(learner.model.skeleton, Pretrained) else ""  # which a state dict lacks
         own = {name.removeprefix(prefix): values[0] for name, values in local_tensors.items()}
         return tensors | {name: value for name, value in own.items() if name in tensors}
 
-    def _own_row(self, client: str | int) -> Tensor:
-        return self.components.method.personalised_models(self._block_of(client))[0]
+    def _own_row(self, block: Block) -> Tensor:
+        return self.components.method.personalised_models(block)[0]
 
     def _block_of(self, client: str | int) -> Block:
         """Return a block with the stored state of one client. Raises SettingError unless it has a model of its own."""
-        components, run_state = self.components, self.run_state
+        components = self.components
         gossip = components.experiment.federation.mode == "gossip"
-        is_personal = components.method.personal or HAS_PERSONAL in run_state.clients.names
-        if not (gossip or is_personal or components.learner.model.local_statistics):
+        has_own_models = gossip or components.method.personal or components.learner.model.local_statistics
+        if not (has_own_models or HAS_PERSONAL in self.run_state.clients.names):
             raise SettingError(
                 f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
                 "one model; leave the client out"
@@ -131,8 +134,12 @@ class StoredModels:
         number = client_number(self.folder, str(client), self.partition.get("owners", []), len(self.counts))
         if components.experiment.cross_silo:
             raise SettingError(f"{self.folder}: {WITH_THEM}")
-        chosen = torch.tensor([number])
-        state = state_of(components, run_state.state, number) if gossip else run_state.state
+        if gossip:
+            run_state = _found(self.folder, checkpoint.load_peer(self.folder, number, components.common_state))
+        else:
+            run_state = self.run_state
+
+        chosen, state = torch.tensor([number]), run_state.state
         start = components.for_evaluation(state)["model"][None]
         samples = Samples.of(self.example_data.x[:1, None], self.example_data.y[:1, None])
         kept = run_state.clients.take(chosen)
@@ -140,12 +147,22 @@ class StoredModels:
         return Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
 
 
-def _local_tensor_names(folder: Path, experiment: Experiment, run_state: RunState) -> tuple[str, ...]:
+def _no_checkpoint(folder: Path) -> SettingError:
+    return SettingError(f"{folder} has no checkpoint yet; runtime.checkpoint_every sets when one is written")
+
+
+def _found(folder: Path, run_state: RunState | None) -> RunState:
+    if run_state is None:
+        raise _no_checkpoint(folder)
+    return run_state
+
+
+def _local_tensor_names(folder: Path, experiment: Experiment) -> tuple[str, ...]:
     """Return the names of the buffers that stay with the clients, which a trial on real samples has found."""
     recorded = Recorded.read(folder).environment.get(LOCAL_TENSORS)
     if recorded is not None:
         return tuple(recorded)
-    stored = run_state.clients.names
+    stored = _found(folder, checkpoint.load_last(folder)).clients.names
     if any(name.startswith(PACKED) for name in stored):  # a GPU run of an earlier version, which lacks the names
         return Federation(experiment, on_host=True).probe.local_tensors
     return tuple(name.removeprefix(BUFFER) for name in stored if name.startswith(BUFFER))
@@ -357,7 +374,7 @@ def _packed_model(
     path = folder / (file_names.BEST if best else file_names.MODEL)
     if client is None and experiment.model.save_trained_only and exists(path):
         row = model.layout.flatten(_read_weights(path, experiment.cross_silo))
-    elif experiment.aggregation.unlearning_samples or checkpoint.load_last(folder) is None:
+    elif experiment.aggregation.unlearning_samples or not checkpoint.newest_first(folder):
         return None
     else:
         row = StoredModels.of(folder, experiment, preparation.example_data).row(client, best)

@@ -153,3 +153,27 @@ def test_a_damaged_event_is_reported_although_its_kind_is_not_wanted(damaged, tm
         file.write(damaged + b"\n")
     with pytest.raises(SettingError, match="line 3, is damaged"):
         list(each_event(tmp_path, "note"))
+
+
+@pytest.fixture(params=["serial", "ray"])
+def peers(request, tiny, tmp_path, monkeypatch):
+    simulate(monkeypatch)
+    experiment = tiny(
+        model={"name": "mlp", "hidden": [2000]},
+        federation={"mode": "gossip"},
+        runtime={"backend": request.param, "checkpoint_every": 1},
+    )
+    return run(experiment, tmp_path / "run").folder
+
+
+def test_a_damaged_peer_is_an_error_and_the_others_do_not_read_it(peers):
+    models = checkpoint.load_last(peers).state["model"].clone()
+    last = max(peers.glob("checkpoints/round-*"))
+    contents = bytearray(last.read_bytes())
+    contents[contents.index(models[7].numpy().tobytes()) + 400] ^= 1
+    last.write_bytes(contents)
+    with pytest.raises(FedgenError, match=f"{last.name}.*checksum.*fedgen resume"):
+        weights(peers, 7)
+    assert torch.equal(weights(peers, 3), models[3])
+    assert "checkpoint" in resume(peers).message
+    assert torch.equal(weights(peers, 7), models[7])
