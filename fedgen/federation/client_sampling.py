@@ -30,13 +30,14 @@ class Participants:
 
     Attributes:
         byzantine: bool[N], the attacker's clients. With `byzantine.redraw`, those of round 0 only.
+        churn: Who is away in each round.
     """
 
     def __init__(self, experiment: Experiment, counts: Tensor, streams: Streams) -> None:
         self._experiment = experiment
         self._streams = streams
         self._counts = counts
-        self._churn = Churn(experiment.faults, len(counts), streams)
+        self.churn = Churn(experiment.faults, len(counts), streams)
         self._all_clients = torch.arange(len(counts))
         self.byzantine = self._draw_byzantine(0)
         self._last_draw = 0, self.byzantine
@@ -107,11 +108,11 @@ class Participants:
 
     def find_away(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
-        return self._churn.find_away(round)
+        return self.churn.find_away(round)
 
     def newcomers(self, round: int) -> Tensor:
         """Return int64[k], the clients that join in this round."""
-        return torch.from_numpy(np.flatnonzero(self._churn.joining_rounds == round))
+        return torch.from_numpy(np.flatnonzero(self.churn.joining_rounds == round))
 
     def lost(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients whose update never reaches the server."""

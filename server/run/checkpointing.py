@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import monotonic
+
+import torch
 
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.notes import Topic, WarningNote
@@ -32,6 +35,9 @@ RELEASED_AGAIN = Topic.PRIVACY_COST.warning(
     "rounds whose checkpoints are lost are sent again with new noise. Both releases count, so epsilon is larger than "
     "planned"
 )
+
+RETURNING_ROUNDS = "churn.returning_rounds"
+"""The name in a checkpoint's schedule of the absences so far, without which a resume draws all earlier rounds again."""
 
 
 class Recovery:
@@ -150,6 +156,8 @@ class Recovery:
 
     def _to_device(self, run_state: RunState) -> RunState:
         """Move a loaded run state to the device. On Ray, the tables of peers stay on disk until workers need them."""
+        if (returning := run_state.schedule.pop(RETURNING_ROUNDS, None)) is not None:
+            self.federation.participants.churn.remember(run_state.round - 1, returning.numpy().copy())
         if self.on_ray:
             run_state.state = self.loop.adopt(self.federation, run_state.state)
         return run_state.on(self.federation.learner.device)
@@ -191,10 +199,17 @@ class Recovery:
             facts = checkpoint.CheckpointInfo(
                 journal.sync(), self._identity, self.seconds(), journal.unlogged_items, self._lost_count
             )
-            checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)
+            keep = self.federation.experiment.runtime.keep_checkpoints
+            checkpoint.save(self.folder, self._with_absences(run_state), facts, keep)
         self._saved = run_state.round
         tries = tries_before(self.folder, run_state.round)  # of an exchange that this process gives up
         write_privacy(self.folder, self.federation, run_state.ledger, (run_state.round, tries) if tries else None)
+
+    def _with_absences(self, run_state: RunState) -> RunState:
+        if not self.federation.experiment.faults.churn:
+            return run_state
+        returning = self.federation.participants.churn.returning_rounds(run_state.round - 1)
+        return replace(run_state, schedule={**run_state.schedule, RETURNING_ROUNDS: torch.from_numpy(returning)})
 
     def save_ending(self, run_state: RunState, journal: Journal) -> None:
         """Save a run that has stopped or failed, unless `retrieve` has just done so."""

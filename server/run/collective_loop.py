@@ -161,6 +161,9 @@ class ResidentLoop(Loop):
         group.form()
         log = session.journal.updates()
         group.call(rank_loading.begin, self._inner, run_state.round, run_state.ledger, session.failed_blocks, log)
+        if session.federation.experiment.faults.churn:
+            churn = session.federation.participants.churn
+            group.call(rank_loading.load_absences, churn.returning_rounds(run_state.round - 1))
         if run_state.round == -session.federation.method.setup_rounds:
             group.call(rank_loading.load_state, None)
             return

@@ -11,6 +11,9 @@ from fedgen.streams import Streams
 
 FOREVER = 2**62
 
+REMEMBERED_ROUNDS = 4
+"""A loop also asks about the round before its current one, and may prepare the next."""
+
 
 class Churn:
     """The absences that [faults] describes.
@@ -29,22 +32,36 @@ class Churn:
         newcomers = sorted(faults.newcomers or ())
         self.joining_rounds = np.full(participants, -FOREVER)
         self.joining_rounds[participants - len(newcomers) :] = newcomers
-        # Who can leave depends on all earlier rounds, so these are drawn in order and kept, with a bit per participant.
-        self._returning_rounds = self.joining_rounds.copy()
-        self._packed_absences: list[Array] = []
+        self._recent: dict[int, Array] = {}  # round -> `returning_rounds`
 
     def find_away(self, round: int) -> Array:
         """Return bool[N], the participants that are away in a round or have not joined yet."""
-        if not self._faults.churn or round < self._first:
-            is_absent: Array = self.joining_rounds > round
-            return is_absent
-        for next_round in range(self._first + len(self._packed_absences), round + 1):
-            self._draw_round(next_round)
-        return np.unpackbits(self._packed_absences[round - self._first], count=len(self.joining_rounds)).astype(bool)
+        is_away: Array = self.returning_rounds(round) > round
+        return is_away
 
-    def _draw_round(self, round: int) -> None:
-        if round <= self._last:
-            uniform = self._streams.uniform("churn", round, torch.arange(len(self.joining_rounds)), 1)[:, 0].numpy()
-            leaves = (self._returning_rounds < round) & (uniform < self._faults.churn)
-            self._returning_rounds[leaves] = min(round + self._faults.away, FOREVER)
-        self._packed_absences.append(np.packbits(self._returning_rounds > round))
+    def returning_rounds(self, round: int) -> Array:
+        """Return int64[N], the end of each participant's last absence that has begun by this round.
+
+        Who can leave depends on all earlier rounds. So they are drawn in order, from the latest one that is known.
+        """
+        round = min(round, self._last)
+        if not self._faults.churn or round < self._first:
+            return self.joining_rounds
+        known_round = max((each for each in self._recent if each <= round), default=self._first - 1)
+        returning = self._recent.get(known_round, self.joining_rounds)
+        for next_round in range(known_round + 1, round + 1):
+            returning = self._draw_round(next_round, returning)
+            self.remember(next_round, returning)
+        return returning
+
+    def remember(self, round: int, returning: Array) -> None:
+        """Keep the `returning_rounds` of a round, such as those of a checkpoint, so that later rounds start there."""
+        if round >= self._first:
+            self._recent[min(round, self._last)] = returning
+        if len(self._recent) > REMEMBERED_ROUNDS:
+            del self._recent[next(iter(self._recent))]
+
+    def _draw_round(self, round: int, returning: Array) -> Array:
+        uniform = self._streams.uniform("churn", round, torch.arange(len(returning)), 1)[:, 0].numpy()
+        leaves = (returning < round) & (uniform < self._faults.churn)
+        return np.where(leaves, min(round + self._faults.away, FOREVER), returning)

@@ -19,6 +19,7 @@ from typing import Any
 
 from torch import Tensor
 
+from fedgen.basics.arrays import Array
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.remote_tensors import NodeTensor
 from fedgen.clients.sharded_tables import OWN_PAGE_BYTES, concat_rows, form_of
@@ -64,6 +65,12 @@ def begin(
         make_transport=make_transport,
     )
     rank.context = RankContext(loop=loop, session=session, journal=journal, clients=clients)
+
+
+def load_absences(rank: Rank, returning_rounds: Array) -> None:
+    """Receive the absences of the earlier rounds, so that they are not drawn again."""
+    session = rank.context.session
+    session.federation.participants.churn.remember(session.run_state.round - 1, returning_rounds)
 
 
 def load_piece(rank: Rank, tensor_number: int, rows: Tensor) -> None:

@@ -2,6 +2,7 @@
 
 import cProfile
 import json
+import pickle
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,12 @@ from stopping import StopAfter
 
 from fedgen import Result, RunStopped, resume, run
 from fedgen.errors import FedgenError, SettingError
+from fedgen.network.scheduling.churn import Churn
 from fedgen.server.store import checkpoint, client_store
 from fedgen.server.store.client_store import ClientStore
 from fedgen.server.store.logs import each_event, read_events
+from fedgen.settings.sections import FaultsSection
+from fedgen.streams import Streams
 
 ROW_BYTES = 4 * 650
 
@@ -177,3 +181,26 @@ def test_a_damaged_peer_is_an_error_and_the_others_do_not_read_it(peers):
     assert torch.equal(weights(peers, 3), models[3])
     assert "checkpoint" in resume(peers).message
     assert torch.equal(weights(peers, 7), models[7])
+
+
+@pytest.mark.parametrize("mode", ["star", "gossip"])
+def test_a_resume_does_not_draw_the_absences_of_earlier_rounds(mode, tiny, tmp_path, monkeypatch):
+    experiment = tiny(federation={"mode": mode, "rounds": 12}, faults={"churn": 0.2, "away": 3})
+    whole = run(experiment, tmp_path / "whole")
+    with pytest.raises(RunStopped):
+        run(experiment, tmp_path / "run", observers=[StopAfter(8)])
+    drawn, uniform = [], Streams.uniform
+    monkeypatch.setattr(Streams, "uniform", lambda *given: drawn.append(given[1:3]) or uniform(*given))
+    assert resume(tmp_path / "run").sha256 == whole.sha256
+    assert [round for purpose, round in drawn if purpose == "churn" and round > 0] == [9, 10, 11]  # 0 is a trial
+
+
+def test_absences_take_the_same_memory_after_many_rounds_and_can_be_asked_in_any_order():
+    churn = Churn(FaultsSection(churn=0.2, away=3, churn_rounds=(2, 180), newcomers=[5]), 1000, Streams(0))
+    absences, sizes = [], []
+    for round in range(200):
+        absences.append(churn.find_away(round).tolist())
+        sizes.append(len(pickle.dumps(churn)))
+    assert sizes[170] < sizes[20] + 1000
+    for round in (3, 199, 100, 99, 0, 182, 181):
+        assert churn.find_away(round).tolist() == absences[round]

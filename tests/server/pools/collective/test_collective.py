@@ -10,7 +10,7 @@ from unittest import mock
 
 import paired
 import pytest
-from data_path_cases import ALIE, BUFFER, CASES, CORRECTED, GAN, GGEUR, GOSSIP, experiment, method, rule
+from data_path_cases import ALIE, BUFFER, CASES, CHURN, CORRECTED, GAN, GGEUR, GOSSIP, experiment, method, rule
 from forked_group import forking
 
 from fedgen import Experiment, Observer, RunFailed, RunStopped, SettingError, registry, resume, run
@@ -271,7 +271,7 @@ def test_a_worker_that_joins_gets_its_share_of_the_state(tmp_path, monkeypatch):
 @pytest.mark.extra
 @pytest.mark.parametrize(
     ("changes", "workers"),
-    [([*SCAFFOLD, BUFFER, rule("centred_clipping")], 3), ([GOSSIP, CORRECTED, ALIE], 2)],
+    [([*SCAFFOLD, BUFFER, rule("centred_clipping")], 3), ([GOSSIP, CORRECTED, ALIE, CHURN], 2)],
     ids=["star", "gossip"],
 )
 def test_a_run_resumes_with_the_other_transport_and_other_workers(changes, workers, tmp_path, monkeypatch):
