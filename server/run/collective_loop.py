@@ -127,9 +127,12 @@ class ResidentLoop(Loop):
             raise
 
     def _run_on_group(self, session: Session, evaluate: bool) -> RoundRecord:
+        # 1. Send the state to the workers, unless they still hold it from the last round.
         run_state = session.run_state
         if run_state.state is not self._mirrored or not (run_state.is_remote or self._group.is_intact):
             self._load(session)
+
+        # 2. The workers run the whole round.
         only_warns = torch.is_deterministic_algorithms_warn_only_enabled()
         arguments = evaluate, session.attempts, session.stopping, only_warns
         try:
@@ -137,6 +140,8 @@ class ResidentLoop(Loop):
                 rank_commands.run_round, *arguments, on_progress=self._backlog.estimate
             )
         except FedgenError as error:
+            # An intact group still has the journal entries of the failed round. In a broken group, a surviving worker
+            # may have the whole state, which saves a return to the last checkpoint.
             if self._group.is_intact:
                 with suppress(WorkLost):
                     _repeat(session, self._group.call(rank_commands.read_unfinished_calls))
@@ -147,6 +152,8 @@ class ResidentLoop(Loop):
             raise
         finally:
             self._backlog.blocks = 0
+
+        # 3. Apply to the coordinator's session what the round has done to that of the workers.
         _repeat(session, report.journal_calls)
         self._mirror(run_state, report, session.federation.run_info.clients)
         session.tallies = report.metric_tallies

@@ -317,6 +317,8 @@ def trained_model(
     if own_sources.named_modules(experiment):
         recorded.check_code(experiment)
     recorded.warn_of_changed_model(experiment)
+
+    # Refuse a request for a model that this run does not have.
     if _makes_samples(experiment):
         command = shlex.join(["fedgen", "sample", str(folder), "--n", "100", "--out", "samples.npz"])
         raise SettingError(
@@ -336,6 +338,9 @@ def trained_model(
         raise SettingError(
             f"{folder} has no best round, as aggregation.unlearning_samples cleans only the last model; use that one"
         )
+
+    # Take the weights from the run's model files where it has them, and else from its newest checkpoint. A client's own
+    # model is only in the checkpoint.
     if packed and (packed_model := _packed_model(folder, experiment, preparation, client, best)):
         return packed_model
     if client is not None:
