@@ -231,31 +231,44 @@ class TrainedModel:
     def _of(self, raw: RawSamples) -> Predictions:
         targets = self.preparation.targets
         outputs = self._logits(self.outputs(self.preparation.ready(raw)))
+
+        # A sample gets no prediction if it is incomplete, or if the model's outputs for it are not finite.
         remarks = raw.remarks
         infinite = ~outputs.isfinite().flatten(1).all(1).numpy() & ~raw.blank
         if count := int(infinite.sum()):
             remarks = (*remarks, f"the model gives no finite numbers for {count:,} samples; it has diverged")
-        outputs[torch.from_numpy(raw.blank | infinite)] = torch.nan
-        without = np.zeros((len(outputs), 0), np.float32)
+        is_unpredicted = raw.blank | infinite
+        outputs[torch.from_numpy(is_unpredicted)] = torch.nan
+        no_probabilities = np.zeros((len(outputs), 0), np.float32)
         if count := int(raw.blank.sum()) - raw.others:
             why = "a value is missing or unknown; without skipping, the first is named"
             remarks = (*remarks, f"{count:,} of {len(outputs):,} samples have no prediction: {why}")
+
+        # A regression has only values.
         if targets.kind == "numbers":
             values = outputs.reshape(len(outputs), *self.preparation.answer).numpy()
-            none = np.array([], np.str_)
-            return Predictions((), none, without, values, raw.beside, self.preparation.unit, remarks, raw.form)
+            no_labels = np.array([], np.str_)
+            unit = self.preparation.unit
+            return Predictions((), no_labels, no_probabilities, values, raw.beside, unit, remarks, raw.form)
+
+        # A segmentation has a class per pixel, as a name in `labels` and as a number in `values`.
         classes = self.preparation.output_names(outputs.shape[-1]) if targets.kind == "classes" else targets.names
         names = np.array(classes, np.str_)
         if targets.kind == "masks":
-            pixels = self.preparation.answer[self.preparation.answer[0] == 1 :]
+            shape = self.preparation.answer
+            pixels = shape[1:] if shape[0] == 1 else shape  # drops the channel dimension of a one-channel mask
             chances = outputs.softmax(-1).mT.reshape(len(outputs), -1, *pixels).numpy()
             masks = np.nan_to_num(chances).argmax(1)
-            labels, values = names[masks], masks.astype(np.float32)
-            labels[raw.blank | infinite], values[raw.blank | infinite] = "", np.nan
+            labels = names[masks]
+            values = masks.astype(np.float32)
+            labels[is_unpredicted] = ""
+            values[is_unpredicted] = np.nan
             return Predictions(targets.names, labels, chances, values, raw.beside, "", remarks, raw.form)
+
+        # A classification has the likeliest class or, with several labels per sample, all with a probability over 0.5.
         if targets.kind == "classes":
             chances = outputs.softmax(1).numpy()
-            labels = np.where(raw.blank | infinite, "", names[np.nan_to_num(chances).argmax(1)])
+            labels = np.where(is_unpredicted, "", names[np.nan_to_num(chances).argmax(1)])
         else:
             chances = outputs.sigmoid().numpy()
             labels = np.array([BETWEEN.join(names[row > 0.5]) for row in chances], np.str_)
