@@ -30,9 +30,10 @@ def only_adds_update(optimizer: Mapping[str, object]) -> bool:
 
 
 DEFAULT = {"name": "sgd", "lr": 1.0, "momentum": 0.0}
+"""The default server optimiser, as starter files spell it out."""
+
 LATER_DEFAULTS = {"nesterov": False, "weight_decay": 0.0, "schedule": None}
 """Parameters of the default server optimiser that the dumps of earlier versions lack."""
-"""The default server optimiser, as starter files spell it out."""
 
 
 @dataclass(frozen=True)

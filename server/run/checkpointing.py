@@ -225,6 +225,6 @@ class Recovery:
 
 def _starts_again(logged_rounds: int) -> WarningNote:
     return Topic.LOST_FILES.warning(
-        f"the run has logged {format_count(logged_rounds, 'round')}, but has no checkpoint, so it starts again from "
-        "the beginning"
+        f"a resume found {format_count(logged_rounds, 'round')} in the logs but no checkpoint, and such a run starts "
+        "again from the beginning"
     )
