@@ -207,7 +207,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
     broadcast = inputs.broadcast
     layout = broadcast.reply_layout
 
-    # 1. The clients train. Those that fail are dropped from the block.
+    # 1. The clients train. Those that fail are dropped from the block. Only gossip peers bring their own models.
     start = broadcast.start if block_clients.state is None else block_clients.state["model"]
     block = build_block(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
@@ -224,6 +224,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
         uploaded = upload(federation, compression_channel, block, rows, weights)
         rows = uploaded.rows
         malformed = uploaded.malformed
+        # State that is sent as increments, such as a control variate, must change only by what the server decoded.
         client_state = settle_increments(broadcast, client_state | uploaded.state)
         message_sizes = uploaded.sizes
     else:

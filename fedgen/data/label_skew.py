@@ -126,6 +126,8 @@ class Domains(Partition):
                 order = samples if self.in_file_order else generator.permutation(samples)
                 _deal(owner, order, holders, np.full(len(holders), 1 / len(holders)))
             else:
+                # A class's shares sum to 1 over all clients, not over this domain's holders. The shares
+                # of the other domains' clients therefore stay unused.
                 for label in range(classes):
                     _deal(owner, samples[labels[samples] == label], holders, shares[holders, label])
             _fill_empty_holders(owner, samples, holders, generator)

@@ -169,6 +169,7 @@ def resolve_kind(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset
 
     `accepted` are the kinds that the loss and each metric support. If none suits all, the loss decides.
     """
+    # `given_y` marks an imported data set, whose kind was only inferred from its targets.
     if dataset.given_y is None or dataset.kind not in ("numbers", "tokens"):
         return dataset
     if dataset.kind == "numbers" and dataset.given_labels is not None:  # a trial has found a regression on integers
@@ -192,7 +193,7 @@ def resolve_kind(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset
 
     # Convert the targets of both splits to that kind.
     remarks: tuple[str, ...] = ()
-    if dataset.given_labels is not None:  # only tokens need the label -100
+    if dataset.given_labels is not None:  # as tokens, the user's ignored label, such as -1, had become -100
         parts = [given_values(dataset.given_labels, part) for part in parts]
     if kind == "numbers":
         names = tuple[str, ...]()

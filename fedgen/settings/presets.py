@@ -81,7 +81,7 @@ class Preset:
                 f"{otherwise}"
             )
 
-        # Momentum is compared only if the server optimiser is the right one.
+        # Advice on the momentum of a wrong server optimiser would mislead, as that optimiser has to go.
         momentum = chosen.params.get("momentum")
         if chosen.name != self.server_optimizer:
             yield (

@@ -189,7 +189,7 @@ class Replica:
 
         # 3. A pool's sums let a late client catch up. They count grid units, so the grid grows only without a pool.
         if recipe.pool:
-            self.sums = self.sums.copy()
+            self.sums = self.sums.copy()  # the array may be a view of the last state, which must not change
             for direction, units in whole_units.items():
                 self.sums[direction] += units
         elif not recipe.bounded and step % GROWTH_INTERVAL == 0:

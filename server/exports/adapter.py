@@ -88,7 +88,8 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
 
-    # 1. Load the trained weights, and extract the adapter. Frozen weights are in float32, except in a custom module.
+    # 1. Load the trained weights, and extract the adapter. Frozen weights are in float32, so that rounding hides no
+    # difference in step 3. For a custom module, `_of_custom_model` converts a copy instead.
     preparation = preparation_of(recorded, experiment)
     exact = experiment if is_custom else with_values(experiment, model={"frozen_dtype": "float32"})
     stored = StoredModels.of(run, exact, preparation.example_data)
@@ -116,7 +117,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
     if has_peft:
         with verifying(folder):
-            seed_rng(LOADING_SEED)
+            seed_rng(LOADING_SEED)  # not the run's seed, so that an adapter fails if its base depends on that seed
             adapter.compare(folder, load_adapter(folder, adapter.load_base()))
     return folder
 

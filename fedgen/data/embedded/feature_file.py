@@ -56,6 +56,8 @@ class Features(Source):
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")
         arrays = read_user_arrays(path, ("x_train", "y_train"), OPTIONAL)
+
+        # A drawn test set is stratified by class. If the array `targets` names a kind, y need not hold classes.
         labels = None if "targets" in arrays else arrays["y_train"]
         arrays = with_test_part(arrays, self.test, labels, str(path), self.reading)
         x, test_x = _samples(path, arrays, self.reading)

@@ -119,7 +119,8 @@ class NotationKind(ColumnKind):
             numbers, unit = self.numbers(table, name, distinct, hints)
 
             # Missing-value codes (sentinels), such as placeholder dates, are recorded and not converted. Those of a
-            # related table count here too. Cells that the user replaces with `same` are exempt from both checks.
+            # related table count here too. Cells that the user replaces with `same` are exempt from both checks;
+            # `reading` normalises their notation. Only the frozen reader of old runs lacks `extra_checks`.
             if numbers and hints.reader.extra_checks:
                 replaced = {*map(reading, hints.same.get(name, ()))}
                 earlier_sentinels = {} if hints.like is None else hints.like.no_answers

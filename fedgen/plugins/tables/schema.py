@@ -143,8 +143,11 @@ class Column:
             record["unit"] = self.unit
         if self.format:
             record["format"] = self.format
+
+        # For these, 0 is a value, so only None is left out.
         numbers = {"decimals": self.decimals, "low": self.low, "high": self.high, "step": self.step}
         record |= {name: value for name, value in numbers.items() if value is not None}
+
         record |= {name: True for name in ("declared", "gaps", "above") if vars(self)[name]}
         record |= {name: str(vars(self)[name]) for name in ("formula", "near") if vars(self)[name] is not None}
         if self.derived is not None:
@@ -153,6 +156,7 @@ class Column:
             record["filled"] = {**vars(self.filling)}
         if self.usual is not None:
             record["usual"] = [*self.usual]
+
         if self.width and scaling is not None:
             features = slice(self.first, self.first + self.width)
             record |= {"mean": scaling.mean[features].tolist(), "deviation": scaling.deviation[features].tolist()}

@@ -221,7 +221,7 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
     known = table.columns
     unknown_columns(table, settings).check()
 
-    # 1. Translate the names in the settings to the table's spelling. `test` need not name a column.
+    # 1. Translate the names in the settings to the table's spelling. `test` may name a file instead of a column.
     label, client = (None if name is None else matching_name(name, known) for name in (settings.label, settings.client))
     categorical, ignore, keep = (
         {matching_name(name, known) for name in names}
@@ -257,7 +257,8 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
             "semicolons or tabs, the last one with the labels"
         )
 
-    # 4. Identifiers are left out too, as a model could only memorise them.
+    # 4. Identifiers are left out too, as a model could only memorise them. They include mostly unique codes, such as
+    # postal codes, and numbers that start again in each client's file, except under the readings of old runs.
     codes = settings.reader.extra_checks
     files = table.file_rows if ReadingRules(settings.reading).compares_client_files else ()
     identifiers = {

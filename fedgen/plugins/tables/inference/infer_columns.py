@@ -127,7 +127,7 @@ def _infer_column(
             form = CATEGORY.form({*cells})
     else:
         kind, form = _infer_form(table, name, where, missing_policy)
-    if kind is CATEGORY and missing_policy.reader.extra_checks:
+    if kind is CATEGORY and missing_policy.reader.extra_checks:  # the frozen reader of old runs keeps its order
         form = CellForm(tuple(sort_categories(form.categories, missing_policy.empty)))
 
     # Translate the policy for the whole table into the `missing` that a schema file would declare for this column.
@@ -143,6 +143,8 @@ def _infer_column(
     elif is_imputed:
         handling = "median" if missing_policy.missing == "median" else "mean"
 
+    # The kind "date" includes times of day, unlike the declared type of that name. Sentinels become replacements by
+    # "", a missing value, unless `same` is the word "letters" instead of a mapping.
     return DeclaredColumn(
         name,
         "date and time" if kind.name == "date" else kind.name,
