@@ -20,6 +20,7 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.context_variables import set_within
 from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
@@ -100,11 +101,8 @@ _PLANNING = ContextVar("planning", default=False)
 @contextmanager
 def without_loading_large_models() -> Iterator[None]:
     """Enter a dry run, in which large models are not loaded and a folder needs only a configuration."""
-    token = _PLANNING.set(True)
-    try:
+    with set_within(_PLANNING, True):
         yield
-    finally:
-        _PLANNING.reset(token)
 
 
 def is_planning() -> bool:

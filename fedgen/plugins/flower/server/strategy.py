@@ -1,4 +1,4 @@
-"""Every rule as a strategy of Flower: robust aggregation for an unmodified ClientApp."""
+"""Aggregation rules as strategies of Flower: robust aggregation for an unmodified ClientApp."""
 
 from __future__ import annotations
 
