@@ -276,9 +276,13 @@ def test_an_unfinished_run_is_sampled_by_its_newest_checkpoint(star: Path, tmp_p
         (folder / name).write_bytes((star / name).read_bytes())
     whole = (star / "checkpoints/round-000001.safetensors").read_bytes()
     (folder / "checkpoints/round-000001.safetensors").write_bytes(whole)
-    (folder / "checkpoints/round-000002.safetensors").write_bytes(whole[: len(whole) // 2])
+    half = folder / "checkpoints/round-000002.safetensors.77.tmp"
+    half.write_bytes(whole[: len(whole) // 2])
     assert generators_of_run(folder).run_state.round == 1
     assert not np.array_equal(fedgen.sample(folder, 5).x, fedgen.sample(star, 5).x)
+    half.rename(half.with_name("round-000002.safetensors"))  # under this name, it was whole and is damaged
+    with pytest.raises(fedgen.FedgenError, match="round-000002"):
+        fedgen.sample(folder, 5)
 
 
 def test_files(star: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
