@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from time import monotonic
 from typing import Literal
 
 RATIO = 12
@@ -11,6 +13,17 @@ RATIO = 12
 
 SHORTEST_S, LONGEST_S, FRACTION_OF_RUN = 1.2, 60.0, 0.1
 """Quick checkpoints are this fraction of the run's time apart, within these limits, so that they spare the disk."""
+
+
+@dataclass
+class RunClock:
+    """The wall time of a run. `began` is a value of `monotonic()`, and `earlier_s` the time before a resume."""
+
+    began: float
+    earlier_s: float = 0.0
+
+    def seconds(self) -> float:
+        return round(self.earlier_s + monotonic() - self.began, 3)
 
 
 class CheckpointSchedule:

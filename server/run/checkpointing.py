@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from time import monotonic
 
 import torch
 
@@ -21,7 +20,7 @@ from fedgen.machine.device import HOST
 from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, Usage
 from fedgen.server.run.best_round import BestModel, stopping_of
-from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
+from fedgen.server.run.checkpoint_schedule import CheckpointSchedule, RunClock
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.resuming.lost_releases import LostReleases
 from fedgen.server.run.resuming.run_record import tries_before, write_privacy
@@ -69,11 +68,10 @@ class Recovery:
         self.is_from_checkpoint = False
         self.warnings: list[WarningNote] = []
         self._lost_count = 0
-        self._began = began
-        self._earlier_seconds = 0.0
+        self._clock = RunClock(began)  # apart from this object, as a reference cycle would keep the GPU's memory
         self._saved: int | None = None  # the round of the last checkpoint that this process has written
         self._retrieved: int | None = None  # the round of the last one through which the workers' state came here
-        self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every, self.seconds)
+        self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every, self._clock.seconds)
 
     @lazy_property
     def on_ray(self) -> bool:
@@ -101,7 +99,7 @@ class Recovery:
         if loaded is None:
             return run_state, ()
         self.is_from_checkpoint = True
-        self._earlier_seconds = loaded[1].seconds
+        self._clock.earlier_s = loaded[1].seconds
         self.schedule.restart()
         return run_state, loaded[2]
 
@@ -220,7 +218,7 @@ class Recovery:
 
     def seconds(self) -> float:
         """Return the wall time of the run, including that before a resume."""
-        return round(self._earlier_seconds + monotonic() - self._began, 3)
+        return self._clock.seconds()
 
 
 def _starts_again(logged_rounds: int) -> WarningNote:

@@ -91,7 +91,9 @@ def test_the_plan_is_within_a_quarter_of_the_allocated_peak(name, large, run_in,
     assert 0.75 * allocated - WORKSPACE_BYTES <= planned <= 1.25 * allocated
 
 
-def test_a_finished_run_frees_its_cuda_graphs_without_a_garbage_collection(large, run_in, empty_gpu):
+def test_a_finished_run_frees_its_cuda_graphs_without_a_garbage_collection(large, run_in, request):
+    run_in(large(data={"clients": 4}), "first")  # torch's lazy imports leave reference cycles in a process's first run
+    empty_gpu = request.getfixturevalue("empty_gpu")
     with without_garbage_collection():
         run_in(large(data={"clients": 4}))
         torch._C._cuda_clearCublasWorkspaces()
