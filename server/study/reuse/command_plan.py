@@ -85,6 +85,7 @@ def plan_command(
     stored_runs = StoredRuns(folder)
     earlier_references = stored_references(folder, tables, options)
     if references := collided_references(stored_runs.index, tables, first_experiment) | earlier_references:
+        stored_runs = StoredRuns(folder)  # the earlier defaults of an object are found only now, by its stored name
         tables = rename_references(tables, references)
         sweep = parse_sweep(tables.get("sweep", {}), source)
         options = replace(
