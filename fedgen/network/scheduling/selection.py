@@ -12,6 +12,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
+from fedgen.basics.partial_sort import first_by_key
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams
@@ -47,8 +48,7 @@ class Candidates:
         keys = self.streams.words("cohort", self.round, clients, 1)[:, 0] + 0.5
         if weights is not None:
             keys = -np.log(keys / 2**32) / weights.double().numpy().clip(min=1e-300)
-        near = np.flatnonzero(keys <= np.partition(keys, count)[count]) if count < len(keys) else np.arange(len(keys))
-        return torch.from_numpy(clients.numpy()[near[keys[near].argsort(kind="stable")[:count]]])
+        return torch.from_numpy(first_by_key(clients.numpy(), keys, count))
 
 
 class Selection:
