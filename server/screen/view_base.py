@@ -187,11 +187,14 @@ class Tally:
 
     def chosen(self, name: str) -> SelectedRound | None:
         """The metric at the round that the validation set chooses so far, if there is one."""
-        leaders = {by: [self.histories[by][position]] for by, position in self._best_positions.items()}
+        # `select_round` needs only each metric's best point, and the values of this metric in those rounds.
+        best_points = {by: self.histories[by][position] for by, position in self._best_positions.items()}
         history = self.histories.get(name, [])
-        positions = (bisect_left(history, (round,)) for ((round, _),) in leaders.values())
-        at_their_rounds = [history[position] for position in positions if position < len(history)]
-        return select_round(name, {**leaders, name: at_their_rounds}, self.directions)
+        positions = [bisect_left(history, (round,)) for round, _ in best_points.values()]
+
+        short_histories = {by: [point] for by, point in best_points.items()}
+        short_histories[name] = [history[position] for position in positions if position < len(history)]
+        return select_round(name, short_histories, self.directions)
 
     @property
     def progress(self) -> str:
