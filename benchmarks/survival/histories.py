@@ -18,7 +18,8 @@ from fedgen.federation import Federation
 from fedgen.server.pools.pool import BlockFailure, Item, Result, SerialPool, Shared, WorkLost
 from fedgen.server.run import pool_factory
 from fedgen.server.store import file_names
-from fedgen.server.store.logs import Line, read_lines
+from fedgen.server.store.json_lines import Line
+from fedgen.server.store.logs import read_lines
 
 ROUNDS = 8
 Task = Callable[[Federation, Shared, Item], Result]

@@ -14,7 +14,7 @@ from safetensors import SafetensorError
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError, SettingError
-from fedgen.files.shared.outages import OUTAGE_ADVICE, WriteInterrupted, is_folder, is_passing, with_retries
+from fedgen.files.shared.outages import OUTAGE_ADVICE, WriteInterrupted, is_folder, is_transient, with_retries
 from fedgen.files.shared.ownership import check_owner
 
 UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EXDEV)
@@ -52,7 +52,7 @@ def writing(path: Path) -> Iterator[None]:
 
 def _describe_failure(path: Path, error: Exception) -> str:
     number = error.errno if isinstance(error, OSError) else None
-    if is_passing(error):
+    if is_transient(error):
         advice = OUTAGE_ADVICE
     elif number in UNSUPPORTED:
         advice = NEEDED_OPERATIONS
@@ -106,7 +106,7 @@ def atomic_path(path: Path, synced: bool = False) -> Iterator[Path]:
             sync(path.parent)
     except (OSError, SafetensorError) as error:
         check_owner(path)  # a newer job may have deleted the temporary file
-        raise (_UnwritableForNow if is_passing(error) else Unwritable)(_describe_failure(path, error)) from error
+        raise (_UnwritableForNow if is_transient(error) else Unwritable)(_describe_failure(path, error)) from error
     finally:
         with suppress(OSError):
             scratch.unlink(missing_ok=True)

@@ -29,7 +29,7 @@ from fedgen.custom.tracebacks import Trace, describe_exception, place_of, trace_
 from fedgen.errors import GPU_ASSERTION, FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.files.shared.outages import OUTAGE_ADVICE, Unavailable, is_passing
+from fedgen.files.shared.outages import OUTAGE_ADVICE, Unavailable, is_transient
 from fedgen.files.shared.ownership import TakenOver
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
@@ -225,7 +225,7 @@ class Runner:
             return RunEnding("failed", str(error), cause=error)
         except Exception as error:
             known_cause = limit_reached(error)
-            if is_passing(error) and getattr(error, "filename", None) and not place_of(error):
+            if is_transient(error) and getattr(error, "filename", None) and not place_of(error):
                 known_cause = f"{error}; {OUTAGE_ADVICE}"
             if not known_cause and backend.name == "ray" and isinstance(error, OSError):
                 known_cause = f"the Ray cluster was lost ({error})"
@@ -258,7 +258,7 @@ class Runner:
             message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_worker_count)
         if run_state.clients.has_files:  # a large state may still be in memory, beside the holes of the last round
             free_heap()
-        has_file_error = isinstance(cause, Unwritable | Unreadable | Unavailable) or is_passing(cause)
+        has_file_error = isinstance(cause, Unwritable | Unreadable | Unavailable) or is_transient(cause)
         can_save = not has_file_error  # the logs may lack the last round
         scorer = None
         if can_save and self._can_evaluate(run_state, ending):

@@ -18,9 +18,7 @@ from fedgen.files.shared.outages import exists, read_bytes, size_of, with_retrie
 from fedgen.files.shared.ownership import check_owner
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, METRICS, UPDATES
-from fedgen.server.store.json_lines import Line as Line
-from fedgen.server.store.json_lines import parse_lines, whole_lines
-from fedgen.server.store.json_lines import remedy as remedy
+from fedgen.server.store.json_lines import Line, parse_lines, remedy, whole_lines
 from fedgen.tracking.record import Event, RoundRecord, strict
 
 OPTIONAL = (EXHIBITS, UPDATES)

@@ -21,10 +21,10 @@ from fedgen.custom.objects import REFERENCE
 from fedgen.errors import SettingError
 from fedgen.files.atomic import NEEDED_OPERATIONS, UNSUPPORTED, make_folder, writing
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import OUTAGE_ADVICE, exists, is_file, is_passing, read_utf8, with_retries
+from fedgen.files.shared.outages import OUTAGE_ADVICE, exists, is_file, is_transient, read_utf8, with_retries
 from fedgen.files.shared.ownership import LOCK, OWNER, Claim, bound_by, check_owner, release
 from fedgen.server.store import file_names
-from fedgen.server.store.logs import remedy
+from fedgen.server.store.json_lines import remedy
 
 PREFIX = "fedgen-"
 
@@ -141,7 +141,7 @@ def make(folder: Path, named: bool) -> Path:
     except OSError as error:
         advice = NEEDED_OPERATIONS if error.errno in UNSUPPORTED else "name a folder that you may write to"
         raise SettingError(
-            f"--out {folder} cannot be written ({error.strerror}); {OUTAGE_ADVICE if is_passing(error) else advice}"
+            f"--out {folder} cannot be written ({error.strerror}); {OUTAGE_ADVICE if is_transient(error) else advice}"
         ) from error
 
 

@@ -22,7 +22,7 @@ from fedgen.errors import FedgenError, SettingError
 
 T = TypeVar("T")
 
-PASSING = frozenset(
+TRANSIENT = frozenset(
     {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EBUSY, errno.ENOTCONN, errno.EHOSTDOWN}
     | {errno.ECONNRESET, errno.ECONNABORTED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ESHUTDOWN}
 )
@@ -53,8 +53,8 @@ class WriteInterrupted(FedgenError):
     """An outage has interrupted the writing of a whole file, which can be written anew."""
 
 
-def is_passing(error: BaseException | None) -> bool:
-    return isinstance(error, OSError) and error.errno in PASSING
+def is_transient(error: BaseException | None) -> bool:
+    return isinstance(error, OSError) and error.errno in TRANSIENT
 
 
 @contextmanager
@@ -74,7 +74,7 @@ def without_pauses_when(is_stopping: Callable[[], bool]) -> Iterator[None]:
 
 
 def with_retries(action: Callable[[], T]) -> T:
-    """Repeat a read, or the writing of a whole file, after an error that may pass.
+    """Repeat a read, or the writing of a whole file, after a transient error.
 
     An append must not be repeated, nor a sync alone: after a failed one, the system may have dropped the data.
     """
@@ -82,7 +82,7 @@ def with_retries(action: Callable[[], T]) -> T:
         try:
             return action()
         except (OSError, WriteInterrupted) as error:
-            if isinstance(error, OSError) and not is_passing(error):
+            if isinstance(error, OSError) and not is_transient(error):
                 raise
         end = monotonic() + pause_s
         while monotonic() < end and not _IS_STOPPING.get()():
@@ -107,7 +107,7 @@ def unavailable(path: str | Path, error: OSError) -> Unavailable:
 
 def raise_if_outage(path: str | Path, error: Exception) -> None:
     """Raise Unavailable if a library has met an outage. Its other errors, even an OSError, may mean damage."""
-    if isinstance(error, OSError) and is_passing(error):
+    if isinstance(error, OSError) and is_transient(error):
         raise unavailable(path, error) from error
 
 
@@ -189,6 +189,6 @@ def raise_if_unreadable(error: Exception) -> None:
     """Raise an error again if its cause is a file that cannot be read now, whatever a reader has made of that."""
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, Unavailable | PermissionError) or is_passing(cause):
+        if isinstance(cause, Unavailable | PermissionError) or is_transient(cause):
             raise error
         cause = cause.__cause__

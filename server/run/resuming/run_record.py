@@ -76,7 +76,7 @@ from fedgen.server.store.code_identity import (
 )
 from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
 from fedgen.server.store.file_names import PRIVACY
-from fedgen.server.store.logs import remedy
+from fedgen.server.store.json_lines import remedy
 from fedgen.server.store.moved_project import (
     FOLDER,
     as_overrides,
