@@ -95,8 +95,12 @@ def recorded_sources(environment: Mapping[str, Any], folder: Path) -> dict[str, 
 
 
 def may_name_data(key: str) -> bool:
-    """Return whether a dotted key is a parameter of the data set, or names another input file."""
-    return key in INPUT_FILES or (key.startswith(f"{DATASET}.") and key != f"{DATASET}.name")
+    """Return whether a dotted key is a parameter of the data set, or names another input file.
+
+    The tokenizer belongs to the model: a run replaces the default one by the model's folder, which is no move.
+    """
+    is_of_dataset = key.startswith(f"{DATASET}.") and key not in (f"{DATASET}.name", f"{DATASET}.tokenizer")
+    return key in INPUT_FILES or is_of_dataset
 
 
 def texts_in(tables: Mapping[str, Any]) -> dict[str, Paths]:
