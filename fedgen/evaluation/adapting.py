@@ -36,7 +36,7 @@ def _converted(measure: PerSample, form: OutputForm, always: bool) -> PerSample:
     if measure is binary_cross_entropy and kind != "labels":
         if form.targets.classes != 2:
             raise SettingError(
-                f"model.loss 'binary_cross_entropy' is made for labels or two classes, and the targets of the data are "
+                f"model.loss 'binary_cross_entropy' is made for labels or two classes, and the model has outputs for "
                 f"{form.targets.classes} classes; choose cross_entropy"
             )
         measure = cross_entropy  # which is the same for two classes

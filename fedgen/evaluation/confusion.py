@@ -213,8 +213,8 @@ class BinaryF1(OfPositives):
     def __post_init__(self) -> None:
         if self.targets.kind in self.target_types and self.targets.classes != 2:
             raise SettingError(
-                f"model.metrics 'binary_f1' is made for two classes, and the data have {self.targets.classes}; "
-                "choose 'f1'"
+                f"model.metrics 'binary_f1' is made for two classes, and the model has outputs for "
+                f"{self.targets.classes}; choose 'f1'"
             )
 
 

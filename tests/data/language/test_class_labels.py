@@ -70,6 +70,29 @@ def test_a_head_is_kept_and_ordered_by_name(classifier, names, order):
     assert torch.equal(outputs_of(build(classifier, labelled(names))), expected)
 
 
+def test_the_config_of_the_trained_model_names_its_logits(classifier, tmp_path):
+    model = fedgen.run(build(classifier, labelled(["good", "bad"])), tmp_path).model().eval()
+    ids = torch.tensor([[5, 6, 7]])
+
+    def logits_by_name(module):
+        return {module.config.id2label[n]: logit for n, logit in enumerate(module(input_ids=ids).logits[0].tolist())}
+
+    assert model.config.label2id == {"good": 0, "bad": 1}
+    assert logits_by_name(model) == logits_by_name(model.model)
+
+
+@pytest.mark.parametrize("is_object", [False, True])
+def test_a_study_on_a_model_in_a_folder_keeps_its_runs(classifier, tmp_path, is_object):
+    model = pytest.importorskip("transformers").AutoModelForSequenceClassification.from_pretrained(classifier)
+    experiment = build(model if is_object else classifier, labelled())
+    written = []
+    for _ in range(2):
+        fedgen.sweep(experiment, out=tmp_path, seeds=1, runs_at_once=1, rerun_changed=True, progress=False)
+        written.append({file: file.stat().st_mtime_ns for file in tmp_path.rglob("result.json")})
+    assert len(written[0]) == 1
+    assert written[1] == written[0]
+
+
 def test_a_head_with_a_name_at_another_place_is_new(classifier):
     kept = outputs_of(build(classifier, labelled()))
     assert not torch.allclose(outputs_of(build(classifier, labelled(["good", "poor"]))), kept)
@@ -155,6 +178,12 @@ def test_each_label_gets_its_output_although_a_class_has_no_samples(
         saved = model.eval()(data.x, attention_mask=data.x != data.intake.padding).logits
     expected = saved[range(20), [outputs[number] for number in NUMBERS]]
     torch.testing.assert_close(outputs_of(experiment)[range(20), data.y], expected)
+
+
+@pytest.mark.parametrize("setting", [{"metrics": ["binary_f1"]}, {"loss": "binary_cross_entropy"}])
+def test_settings_for_two_classes_are_refused_because_of_the_outputs(with_three_outputs, setting):
+    with pytest.raises(fedgen.SettingError, match="the model has outputs for 3"):
+        Federation(build(with_three_outputs, labelled(["bad", "good"])).replace(model=setting))
 
 
 class Bag(torch.nn.EmbeddingBag):
