@@ -57,6 +57,8 @@ def _describe_held_out(federation: Federation) -> str:
     else:
         origin = f"from {dataset.test_origin or 'the test split of the data'}"
     parts = [f"{format_count(len(dataset.test_y), 'test sample')} {origin}"]
+    if local_tests := sum(map(len, federation.client_split.held_out_locally)):
+        parts.append(f"{format_count(local_tests, 'local test sample')} held out by the clients")
     if validation := len(federation.validation_indices):
         parts.append(format_count(validation, "validation sample"))
     if dataset.schema is not None and dataset.schema.dropped:
@@ -71,7 +73,7 @@ def _describe_targets(dataset: Dataset) -> str:
     if dataset.kind in UNNAMED_TARGETS:
         return UNNAMED_TARGETS[dataset.kind]
     nouns = ("label", "labels") if dataset.kind == "labels" else ("class", "classes")
-    return f"{format_count(len(dataset.classes), *nouns)}, in the order of the outputs: {_join(dataset.classes)}"
+    return f"{format_count(len(dataset.classes), *nouns)}, numbered from 0: {_join(dataset.classes)}"
 
 
 def _describe_attack(federation: Federation) -> str:

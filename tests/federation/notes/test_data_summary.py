@@ -15,7 +15,7 @@ from fedgen.federation.notes.data_summary import summarise_data
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
 
-CLASSES = "2 classes, in the order of the outputs: "
+CLASSES = "2 classes, numbered from 0: "
 
 
 def write_table(path, labels=("worn", "sound")):
@@ -86,6 +86,12 @@ def test_arrays_without_names_or_a_test_set(tmp_path):
         "4 test samples held out at random",
         f"{CLASSES}3, 7",
     )
+
+
+def test_local_test_samples_are_counted(table):
+    clients, held_out, _ = summary_of(table, {"client_test": 0.25})
+    assert "30 training samples" in clients
+    assert held_out == "20 test samples from 'later.csv'; 10 local test samples held out by the clients"
 
 
 def test_built_in_data_have_no_summary():
