@@ -21,7 +21,6 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.rows import Combine, LocalRows
-from fedgen.settings.history import Since
 from fedgen.settings.idle import without
 
 
@@ -43,9 +42,7 @@ class FoolsGold(GramRule):
     (2020), algorithm 1, with equal importance of all coordinates.
     """
 
-    history: Annotated[
-        bool, Field(description="compare the clients' sums of updates, not one round's"), Since("0.3", before=False)
-    ] = True
+    history: Annotated[bool, Field(description="compare the clients' sums of updates, not one round's")] = True
     columns: Annotated[int, Field(ge=1, description="largest number of coordinates that are remembered")] = 1_000_000
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("history", "columns"),)
 

@@ -22,7 +22,6 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout, Tensors, canonical
 from fedgen.registry import register
 from fedgen.rows import Select, inside
-from fedgen.settings.history import Historical, Since
 
 PREFIX = "rare_inputs."
 CLIENTS, SCORES, COUNTS, CLASSES = (PREFIX + name for name in ("clients", "scores", "counts", "classes"))
@@ -79,8 +78,6 @@ class RareInputs(ExcludingWrapper):
     compare_classes: Annotated[
         bool,
         Field(description="accept rare inputs that all other holders of one of the client's classes have too"),
-        Since("0.4", before=False),
-        Historical(),
     ] = True
 
     classification = Classification(

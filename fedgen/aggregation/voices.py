@@ -15,7 +15,6 @@ from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
-from fedgen.settings.history import Historical, Since
 
 NEAR = 1e-3
 """The distance from the centre, in median distances, below which a row has no direction."""
@@ -59,17 +58,14 @@ class Voices(BatchedGramRule):
     radius: Annotated[
         float,
         Field(ge=0, allow_inf_nan=False, description="factor of the distance within which updates are averaged"),
-        Since("0.2", before=1.0),
     ] = 1.0
     spare_aligned: Annotated[
         bool,
         Field(description="do not ignore a distant update whose direction agrees well with the others"),
-        Since("0.2", before=False),
     ] = False
     rescale: Annotated[
         bool,
         Field(description="scale the aggregate as if all updates had the (f + 1)-th largest norm"),
-        Since("0.2", before=False),
     ] = False
 
     classification = Classification("robust", free=("far", "radius", "spare_aligned", "rescale"))
@@ -131,8 +127,6 @@ class AutoRule(BatchedGramRule):
     version: Annotated[
         Literal[1, 2, 3],
         Field(description="earlier forms may exclude large honest clients (1 and 2) or those with similar data (1)"),
-        Since("0.2", before=1),
-        Historical(),
     ] = 3
 
     classification = Classification("robust", free=("far", "version"))

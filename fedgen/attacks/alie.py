@@ -15,8 +15,6 @@ from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.errors import SettingError
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Since
 
 DEFAULT_Z = 1.5
 """The default of the authors' code."""
@@ -57,7 +55,6 @@ class ALittleIsEnough(SearchingAttack):
     formula: Annotated[
         bool,
         Field(description="take z from the paper's formula, which gives 0 to 0.2 in small cohorts"),
-        Since("0.5", before=True, where=conditions.leaves_z_unset),
     ] = False
     optimize: Annotated[
         bool, Field(description="search for the z that displaces the aggregate of the chosen rule most")

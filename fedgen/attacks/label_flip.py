@@ -18,7 +18,6 @@ from fedgen.contracts.samples import MARK_POISONED, Change
 from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.errors import SettingError
 from fedgen.registry import register
-from fedgen.settings.history import Since
 
 if TYPE_CHECKING:  # `resolve_class_names` leaves only numbers
     ClassOrName = int
@@ -64,7 +63,6 @@ class LabelFlip(BaseAttack):
     classes: Annotated[
         int | None,
         Field(ge=2, description="with training.compute_loss: number of classes; default: found in the samples"),
-        Since("0.5", before=None),
     ] = None
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks", "custom")
     success_metric: ClassVar[str] = "label_flip_rate"

@@ -18,7 +18,6 @@ from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, ChunkFunction, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.settings.history import Since
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +125,6 @@ class MinSum(BoundedAttack):
     bound: Annotated[
         Literal["paper", "code"],
         Field(description="the largest honest sum of distances, as in the paper, or the smallest, as in its code"),
-        Since("0.5", before="paper"),
     ] = "paper"
 
     display_name = "Min-Sum"

@@ -18,8 +18,6 @@ from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Since
 
 
 @register("attack", "pgd_backdoor")
@@ -89,7 +87,6 @@ class Neurotoxin(ProjectedBackdoor):
     median_radius: Annotated[
         bool,
         Field(description="limit the norm of an update to the honest median"),
-        Since("0.5", before=True, where=conditions.leaves_radius_unset),
     ] = False
     avoided: Annotated[float, Field(gt=0, lt=1, description="fraction of the coordinates that are left alone")] = 0.05
     label: ClassVar[str] = "neurotoxin"

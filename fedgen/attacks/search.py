@@ -16,8 +16,6 @@ from fedgen.attacks.base import BaseAttack
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors, canonical
-from fedgen.settings import conditions
-from fedgen.settings.history import Historical, Since
 from fedgen.settings.idle import unless
 
 T = TypeVar("T")
@@ -40,8 +38,6 @@ class SearchingAttack(BaseAttack):
     full_search: Annotated[
         bool,
         Field(description="optimize: iterate a candidate's geometric median to the rule's limit, not 60 times"),
-        Since("0.4", before=True, where=conditions.optimises_attack),
-        Historical(),
     ] = False
 
     @abstractmethod

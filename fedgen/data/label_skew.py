@@ -15,8 +15,6 @@ from fedgen.contracts.targets import TargetKind
 from fedgen.data.partition import Labels, Ownership, Partition, Shards, fill
 from fedgen.errors import ClientCountError, SettingError
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Historical, Since
 
 Shares = NDArray[np.float64]
 Beta = Annotated[float, Field(gt=0, description="Dirichlet concentration; smaller is more non-IID")]
@@ -83,8 +81,6 @@ class Domains(Partition):
     in_file_order: Annotated[
         bool,
         Field(description="without beta, deal the samples in the data set's order, as earlier releases did"),
-        Since("0.4", before=True, where=conditions.deals_domains_evenly),
-        Historical(),
     ] = False
 
     def split(

@@ -19,8 +19,6 @@ from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.quantised import is_packed, packed_forward
 from fedgen.models.trained_subsets import Legacy, Patterns, Subset, fitting, train_only, vocabulary_parameters
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Historical, Since
 
 ALL_LINEAR = "all-linear"
 
@@ -132,14 +130,10 @@ class Lora(Subset):
     grouped: Annotated[
         bool,
         Field(description="by default also adapt the grouped convolutions of a Hugging Face model, unlike peft"),
-        Since("0.2", before=True, where=conditions.has_pretrained_model),
-        Historical(),
     ] = False
     merged_convolutions: Annotated[
         bool,
         Field(description="add the adapters of a Hugging Face model to its kernels in every pass, which is slower"),
-        Since("0.7", before=True, where=conditions.may_have_pretrained_convolutions),
-        Historical(),
     ] = False
     legacy: Legacy = False
 

@@ -18,15 +18,12 @@ from fedgen.models.hub.task_modules import Pretrained, with_wrapper_prefix
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.registry import register
-from fedgen.settings.history import Historical, Since
 
 Patterns = Annotated[tuple[str, ...], Field(strict=False)]
 
 Legacy = Annotated[
     bool,
     Field(description="train and initialise what older runs did, including a language-model head"),
-    Since("0.2", before=True),
-    Historical(),
 ]
 
 

@@ -14,7 +14,7 @@ DECLARATIONS = ("display_name", "classification", "impaired_by")
 
 @cache
 def read_parts() -> Mapping[str, Mapping[str, Any]]:
-    """Return the "types", "optimizers", "defaults" and "history" of the components, and each of the `DECLARATIONS`."""
+    """Return the components' "types", "optimizers", "defaults" and "versioned_defaults", and the `DECLARATIONS`."""
     stored: dict[str, dict[str, Any]] = json.loads(get_data("fedgen.settings", "parts.json") or b"")
     return stored
 

@@ -13,8 +13,6 @@ from torch import Tensor, nn
 from fedgen.basics.idle import NoEffect
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import DefaultChanged
 from fedgen.settings.idle import without
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -70,7 +68,7 @@ class Sgd:
     """
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("momentum", "nesterov"),)
-    lr: Annotated[RateOrAuto, DefaultChanged("0.5", before=0.1, where=conditions.uses_spsa, now="auto")] = 0.1
+    lr: RateOrAuto = 0.1
     momentum: Annotated[float, Field(ge=0, lt=1, description="momentum")] = 0.0
     nesterov: Annotated[bool, Field(description="use Nesterov momentum")] = False
     weight_decay: Decay = 0.0

@@ -10,11 +10,11 @@ from pydantic.fields import FieldInfo
 
 from fedgen import registry
 from fedgen.errors import SettingError, suggest
+from fedgen.migrations.apply_history import SECTIONS
+from fedgen.migrations.history import is_historical
 from fedgen.registry import Maker
-from fedgen.settings.apply_history import SECTIONS
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.history import is_historical
 
 Schema = dict[str, Any]
 
@@ -24,21 +24,21 @@ def listing(kind: str | None = None) -> str:
     if kind is not None and kind not in registry.HOMES:
         raise SettingError(f"kind {kind!r} is not known: {suggest(kind, registry.HOMES)}")
     kinds = {home: registry.members(home) for home in ([kind] if kind else registry.HOMES)}
-    return "\n\n".join("\n".join([home, *_lines(members)]) for home, members in kinds.items() if members)
+    return "\n\n".join("\n".join([home, *_lines(home, members)]) for home, members in kinds.items() if members)
 
 
-def _lines(members: Mapping[str, Maker]) -> list[str]:
+def _lines(kind: str, members: Mapping[str, Maker]) -> list[str]:
     width = max(map(len, members)) + 2
     lines = []
     for name, member in members.items():
-        fields = _current_fields(registry.parameters(member))
+        fields = _current_fields(registry.parameters(member), kind, name)
         settings = ", ".join(f"{key} = {_name_or_value(field.default)!r}" for key, field in fields.items())
         lines.append(f"  {name:<{width}}{registry.summary(member)}" + (f" [{settings}]" if settings else ""))
     return lines
 
 
-def _current_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
-    return {key: field for key, field in model.model_fields.items() if not is_historical(field)}
+def _current_fields(model: type[BaseModel], owner: str, name: str = "") -> dict[str, FieldInfo]:
+    return {key: field for key, field in model.model_fields.items() if not is_historical(key, owner, name)}
 
 
 def key_table() -> str:
@@ -52,39 +52,39 @@ def key_table() -> str:
         lines = ["| key | values | default | meaning |", "| --- | --- | --- | --- |"]
         lines += [
             f"| `{key}` | {values[key]} | {_default(dumped[key])} | {_cell(field.description)} |"
-            for key, field in _current_fields(type(section)).items()
+            for key, field in _current_fields(type(section), name).items()
             if key in dumped and field.description
         ]
         heading = (type(section).__doc__ or "").partition("\n")[0]
         parts.append(f"### [{name}]\n\n{heading}\n\n" + "\n".join(lines))
     kinds = {kind: registry.members(kind) for kind in registry.HOMES}
-    parts += [f"### {kind}\n\n{_member_table(members)}" for kind, members in kinds.items() if members]
+    parts += [f"### {kind}\n\n{_member_table(kind, members)}" for kind, members in kinds.items() if members]
     return "\n\n".join(parts) + "\n"
 
 
 def historical_table() -> str:
     """A Markdown table of the settings that only repeat earlier runs."""
-    models = {f"`[{name}]`": section for name, section in SECTIONS.items()}
+    models = {(name, ""): section for name, section in SECTIONS.items()}
     for kind in registry.HOMES:
-        models |= {f"{kind} `{name}`": registry.parameters(member) for name, member in registry.members(kind).items()}
+        models |= {(kind, name): registry.parameters(member) for name, member in registry.members(kind).items()}
     owners: dict[tuple[str, ...], list[str]] = {}
-    for owner, model in models.items():
+    for (owner, name), model in models.items():
         for key, field in model.model_fields.items():
-            if is_historical(field):
+            if is_historical(key, owner, name):
                 row = (f"`{key}`", _values(model)[key], _default(field.default), _cell(field.description or ""))
-                owners.setdefault(row, []).append(owner)
+                owners.setdefault(row, []).append(f"{owner} `{name}`" if name else f"`[{owner}]`")
     lines = ["| of | setting | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
     lines += [f"| {', '.join(names)} | {' | '.join(row)} |" for row, names in owners.items()]
     return "\n".join(lines) + "\n"
 
 
-def _member_table(members: Mapping[str, Maker]) -> str:
+def _member_table(kind: str, members: Mapping[str, Maker]) -> str:
     lines = ["| name | parameter | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
     for name, member in members.items():
         model = registry.parameters(member)
         values = _values(model)
         lines.append(f"| `{name}` | | | | {_cell(registry.summary(member))} |")
-        for key, field in _current_fields(model).items():
+        for key, field in _current_fields(model, kind, name).items():
             row = (f"`{key}`", values[key], _default(field.default), _cell(field.description or ""))
             lines.append(f"| | {' | '.join(row)} |")
     return "\n".join(lines)

@@ -24,8 +24,8 @@ from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested_settings import RATE, automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
 from fedgen.server.formatting import bound_name, finite
+from fedgen.server.migrations.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.code_identity import CHANGED
-from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.logs import OF_LAST_ROUND

@@ -8,6 +8,7 @@ from pathlib import Path
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
+from fedgen.server.migrations.corrections import warnings_for_run
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.loop_choice import deployment_of, loop_of
 from fedgen.server.run.result import Result
@@ -17,7 +18,6 @@ from fedgen.server.run.resuming.given_objects import changes_in, substitutes_for
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, finished_error
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.screen.warning_log import print_notes
-from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
 

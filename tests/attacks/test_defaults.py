@@ -9,7 +9,7 @@ from fedgen.attacks.min_max import MinSum
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
-from fedgen.settings.apply_history import complete
+from fedgen.migrations.apply_history import complete
 
 ROWS = torch.randn(10, 200, generator=torch.Generator().manual_seed(0)) * torch.linspace(2, 0.5, 10)[:, None]
 HONEST = ROWS[2:]

@@ -17,8 +17,8 @@ from fedgen.contracts import Attack
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.federation.notes.collect import notes
+from fedgen.server.migrations.corrections import CORRECTED, faults_of
 from fedgen.server.run.loop_choice import check_federation
-from fedgen.server.store.corrections import CORRECTED, faults_of
 from fedgen.server.study.stress_test.cases import plan_cases
 
 # Embeddings

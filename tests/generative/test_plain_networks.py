@@ -20,9 +20,9 @@ from fedgen.generative.output_range import output_range
 from fedgen.judging import judge
 from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import NetworkClassifier
+from fedgen.migrations.apply_history import complete
 from fedgen.server.run.trained import generator_module
 from fedgen.server.samples.standalone import load
-from fedgen.settings.apply_history import complete
 
 
 @pytest.fixture(autouse=True)

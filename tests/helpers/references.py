@@ -7,13 +7,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, is_dataclass
 from typing import Any
 
-from pydantic import BaseModel
-
 from fedgen import registry
+from fedgen.migrations.history import changes_of, is_historical
 from fedgen.server.commands.starters import written_for
 from fedgen.server.experiment_file import pair
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.history import histories_of, is_historical
 from fedgen.settings.names import types_of
 from fedgen.settings.sections import ModelSection
 from fedgen.settings.stored_parts import DECLARATIONS
@@ -43,7 +41,7 @@ SHORT_HEAD = """\
 def starter() -> str:
     """Return a commented experiment file with every key at its default, except for the two that `HEAD` names."""
     experiment = Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
-    tables = [f"[{name}]\n{_commented(getattr(experiment, name))}" for name in Experiment.model_fields]
+    tables = [f"[{name}]\n{_commented(experiment, name)}" for name in Experiment.model_fields]
     return "\n".join([HEAD, *tables]).replace(*WITHOUT_RATE).replace(*WITHOUT_ATTACKERS)
 
 
@@ -52,18 +50,19 @@ def starter_for(purpose: str) -> str:
     text = written_for(purpose).read_text("utf-8")
     about, tables = text[: text.index(SHORT_HEAD)], tomllib.loads(text)
     experiment = Experiment(**tables)
-    written = [f"[{name}]\n{_commented(getattr(experiment, name), table)}" for name, table in tables.items()]
+    written = [f"[{name}]\n{_commented(experiment, name, table)}" for name, table in tables.items()]
     return "\n".join([about + SHORT_HEAD, *written])
 
 
-def _commented(section: BaseModel, values: Mapping[str, object] | None = None) -> str:
+def _commented(experiment: Experiment, name: str, values: Mapping[str, object] | None = None) -> str:
     """Every key of a section, or those given, below its description; a key without a value is a comment too."""
+    section = getattr(experiment, name)
     fields = {**type(section).model_fields}
     if isinstance(section, ModelSection):
         fields |= registry.parameters(registry.find("model", section.name)).model_fields
     lines = []
     for key, value in (section.model_dump() if values is None else values).items():
-        if is_historical(fields[key]):
+        if is_historical(key, name):
             continue
         lines.append(f"# {fields[key].description or key}\n")
         lines.append(f"# {key} =\n" if value is None else pair(key, value))
@@ -88,18 +87,18 @@ def names_of_parts() -> dict[str, dict[str, Any]]:
         "defaults": {
             kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
         },
-        "history": _histories(),
+        "versioned_defaults": _versioned_defaults(),
         **{attribute: _declarations(attribute) for attribute in DECLARATIONS},
     }
 
 
-def _histories() -> dict[str, dict[str, Any]]:
-    """Return {kind: {name: {parameter: its history}}} for the parameters that declare one."""
+def _versioned_defaults() -> dict[str, dict[str, Any]]:
+    """Return {kind: {name: {parameter: its default}}} for the parameters that have a history."""
     found: dict[str, dict[str, Any]] = {}
     for kind in registry.HOMES:
         for name, part in registry.members(kind).items():
-            if histories := histories_of(registry.parameters(part).model_fields):
-                found.setdefault(kind, {})[name] = {key: history.to_json() for key, history in histories.items()}
+            if keys := changes_of(kind, name):
+                found.setdefault(kind, {})[name] = {key: _defaults_of(part)[key] for key in keys}
     return found
 
 

@@ -23,13 +23,13 @@ from fedgen.aggregation.mean import Mean
 from fedgen.contracts import Aggregation, Context, Rows, Rule, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.migrations.history import is_historical
 from fedgen.rows import SLICE
 from fedgen.server.commands.listing import key_table, listing
 from fedgen.server.commands.schema import experiment_schema
 from fedgen.server.experiment_file import dump, load_experiment
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.settings.experiment import Experiment, parse_experiment, parse_override
-from fedgen.settings.history import is_historical
 from fedgen.training.learner import Learner
 
 JARGON = re.compile(
@@ -386,7 +386,7 @@ def test_the_starter_holds_every_key_with_its_default() -> None:
     assert parse_experiment(text) == Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
     for name in Experiment.model_fields:
         section = getattr(Experiment(), name)
-        historical = [key for key, field in type(section).model_fields.items() if is_historical(field)]
+        historical = [key for key in type(section).model_fields if is_historical(key, name)]
         absent = [key for key in section.model_dump() if not re.search(rf"^(# )?{key} =", text, re.MULTILINE)]
         assert absent == historical
     assert all(len(line) <= 120 for line in text.splitlines())
@@ -467,7 +467,7 @@ def test_every_key_has_a_description_in_schema_and_table() -> None:
         for key, each in section.model_fields.items():
             if key != "params":
                 assert each.description, f"{name}.{key}"
-                assert (f"| `{key}` | " in table) != is_historical(each)
+                assert (f"| `{key}` | " in table) != is_historical(key, name)
         assert section.__doc__, field
 
 

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.federation import Federation
-from fedgen.server.store import corrections
+from fedgen.server.migrations import corrections
 from fedgen.server.store.logs import read_events, read_rounds
 from fedgen.spsa import rate_exchange, rate_revision
 from fedgen.spsa.byte_codes import CODES

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedgen
-from fedgen.server.store.corrections import CORRECTIONS
+from fedgen.server.migrations.corrections import CORRECTIONS
 from fedgen.server.store.stored_run import StoredRun
 
 pytestmark = pytest.mark.extra

@@ -49,8 +49,6 @@ from fedgen.files.progress import say
 from fedgen.lazy_samples import is_random
 from fedgen.machine.device import HOST
 from fedgen.registry import find, is_pretrained, parameters, register
-from fedgen.settings import conditions
-from fedgen.settings.history import DefaultChanged, Historical
 from fedgen.settings.label_kinds import WITH_KIND
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
@@ -89,8 +87,6 @@ class Encoded(Source):
     reading: Annotated[
         Literal[0, 1, 2, 3, 4, 5, 6, 7],
         Field(description="version of the rules for reading samples; 0 to 6 reproduce older runs"),
-        DefaultChanged("0.9", before=6, where=conditions.encodes_own_data),
-        Historical(),
     ] = 7
 
     def count_clients(self, folder: Path) -> int:

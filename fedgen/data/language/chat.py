@@ -41,8 +41,6 @@ from fedgen.files.parquet import SUFFIXES
 from fedgen.files.progress import say
 from fedgen.files.table import remarks_on
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import DefaultChanged, Historical, Since
 
 OF_MODEL = "model"
 """The default tokenizer, which the experiment replaces with that of its pretrained model."""
@@ -71,9 +69,7 @@ class Chat(TextSource):
     """
 
     train: TrainFiles = "train.jsonl"
-    test: Annotated[
-        TestFiles, DefaultChanged("0.7", before="test.jsonl", where=conditions.trains_on_other_conversations)
-    ] = "auto"
+    test: TestFiles = "auto"
     prompt: Annotated[str | None, Field(description="prompt column; default: recognise the layout")] = None
     completion: Annotated[str | None, Field(description="answer column; default: recognise the layout")] = None
     messages: Annotated[str | None, Field(description="column of whole conversations; default: recognise it")] = None
@@ -93,10 +89,8 @@ class Chat(TextSource):
     legacy: Annotated[
         bool,
         Field(description="ignore history and masks, and tokenise as older runs did"),
-        Since("0.2", before=True),
-        Historical(),
     ] = False
-    reading: Annotated[LaterReading, Since("0.9", before=2, where=conditions.may_list_client_files)] = 3
+    reading: LaterReading = 3
 
     @property
     def simplifies_clients(self) -> bool:

@@ -25,9 +25,7 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import natural_order
 from fedgen.files.folders import RECEIVED
 from fedgen.files.record_files import Placed, read_records
-from fedgen.settings import conditions
-from fedgen.settings.conditions import BANKING77_TEST
-from fedgen.settings.history import DefaultChanged
+from fedgen.settings.predicates import BANKING77_TEST, is_part_of_banking77
 
 TRAIN = "data.dataset.train"
 
@@ -158,9 +156,7 @@ class TextSource(Source):
     """Base class of the data sets of texts."""
 
     train: TrainFiles = "banking77/train.csv"
-    test: Annotated[TestFiles, DefaultChanged("0.7", before=BANKING77_TEST, where=conditions.trains_on_own_texts)] = (
-        "auto"
-    )
+    test: TestFiles = "auto"
     client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
     splits_by_name: SplitsByName = True
 
@@ -205,4 +201,4 @@ class TextSource(Source):
 
     def default_test(self, folder: Path) -> float | str:
         """Return the test file that belongs to the default `train`, or a fraction for any other data."""
-        return BANKING77_TEST if conditions.is_part_of_banking77(self.train) else TEST_SHARE
+        return BANKING77_TEST if is_part_of_banking77(self.train) else TEST_SHARE

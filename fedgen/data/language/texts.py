@@ -39,8 +39,6 @@ from fedgen.files.table import (
 )
 from fedgen.files.text import read_text
 from fedgen.files.values import Frame
-from fedgen.settings import conditions
-from fedgen.settings.history import DefaultChanged, Historical, Since
 
 
 class Tokenizer(ABC):
@@ -159,14 +157,10 @@ class Sentences(TextSource):
     kind: Annotated[
         Literal["auto", "classes", "numbers"],
         Field(description="type of the labels; auto: numbers if model.loss is one of regression"),
-        Since("0.7", before="classes", where=conditions.may_have_regression_loss),
     ] = "auto"
     reading: Annotated[
         Literal[1, 2, 3, 4, 5],
         Field(description="version of the rules for reading samples; 1 to 4 reproduce older runs"),
-        DefaultChanged("0.6", before=3),
-        DefaultChanged("0.9", before=4, where=conditions.trains_on_own_texts),
-        Historical(),
     ] = 5
 
     @property

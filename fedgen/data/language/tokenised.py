@@ -35,8 +35,6 @@ from fedgen.data.language.texts import (
 )
 from fedgen.data.targets import name_indices
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import DefaultChanged, Historical
 
 Parameters = Annotated[dict[str, object], Field(description="parameters of the tokenizer")]
 
@@ -116,8 +114,6 @@ class Corpus(TextSource):
     reading: Annotated[
         Literal[1, 2, 3, 4],
         Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
-        DefaultChanged("0.9", before=3, where=conditions.may_list_client_files),
-        Historical(),
     ] = 4
 
     @property

@@ -30,8 +30,6 @@ from fedgen.errors import SettingError, suggest
 from fedgen.files.measurements import key_of
 from fedgen.lazy_samples import samples_of
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Since
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -95,7 +93,7 @@ class HubImages(Source):
         Field(description="test set: a split, or a fraction; default: a labelled test or validation split, else 0.2"),
     ] = None
     size: ImageSize = None
-    reading: Annotated[LaterReading, Since("0.9", before=2, where=conditions.may_bring_outputs)] = 3
+    reading: LaterReading = 3
 
     def load(self, folder: Path) -> Dataset:
         # Rows without a label are left out. The label column then decides which images are read, so it is added to the

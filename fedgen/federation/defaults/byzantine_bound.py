@@ -19,8 +19,8 @@ from fedgen.federation.client_sampling import Participants
 from fedgen.network.topology.graph import Matrix, list_edges
 from fedgen.network.topology.round_graphs import GossipNetwork, count_awaited_messages
 from fedgen.parameters import Array
-from fedgen.settings.conditions import derives_f
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.predicates import derives_f
 
 EXAMINED_ROUNDS = 10
 """The number of attacked rounds that decide f, if the graph or the attackers change."""

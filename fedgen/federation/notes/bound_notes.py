@@ -18,7 +18,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.defaults.byzantine_bound import attackers_per_round, byzantine_exposure
 from fedgen.settings.choice import name_with_wrappers
-from fedgen.settings.conditions import RULES_CHOOSING_F
+from fedgen.settings.predicates import RULES_CHOOSING_F
 
 
 def derived_f_note(federation: Federation) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedgen.basics.notes import Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
-from fedgen.settings.conditions import has_privacy
+from fedgen.settings.predicates import has_privacy
 
 SMALL_COHORT = 5
 """The number of clients per round below which the default gets a warning."""

@@ -29,8 +29,8 @@ from fedgen.models.inspection.head_trace import find_used_last
 from fedgen.models.inspection.last_layer import FindLastLayer
 from fedgen.models.model import Model
 from fedgen.settings.choice import Choice, traits_of
-from fedgen.settings.conditions import has_known_head, may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.predicates import has_known_head, may_use_custom_head, uses_custom_head
 from fedgen.settings.sections import TrainingSection
 
 ASK_FOR_NAME = 'name its last layer for model.trained or FedRep, as in model.head = "fc"'

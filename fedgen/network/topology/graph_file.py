@@ -18,8 +18,6 @@ from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import Topology
 from fedgen.network.topology.nodes import number_nodes, sort_nodes
 from fedgen.registry import register
-from fedgen.settings import conditions
-from fedgen.settings.history import Historical, Since
 
 KEY = "gossip.topology.path"
 
@@ -45,18 +43,14 @@ class File(Topology):
     format: Annotated[
         Format,
         Field(description="what a line holds: an edge, or a peer and all its neighbours (adjacency)"),
-        Since("0.2", before="edges"),
     ] = "auto"
     directed: Annotated[
         bool,
         Field(description="whether listed edges are directed; GraphML declares that itself"),
-        Since("0.2", before=True, where=conditions.lists_edges),
     ] = False
     match_names: Annotated[
         bool,
         Field(description="match the nodes with the clients, if they have their names"),
-        Since("0.4", before=False),
-        Historical(),
     ] = True
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
-from fedgen.server.store.corrections import RAW_R_SQUARED
+from fedgen.server.migrations.corrections import RAW_R_SQUARED
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
 

@@ -12,6 +12,7 @@ from fedgen.custom.object_names import check_unchanged
 from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.keys import paths
 from fedgen.files.shared.outages import exists
+from fedgen.migrations.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
@@ -22,7 +23,6 @@ from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.moved_project import as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
-from fedgen.settings.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, parse_experiment
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")

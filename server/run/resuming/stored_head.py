@@ -8,7 +8,7 @@ from fedgen.federation.model.module_factory import build_module_factory
 from fedgen.federation.trials.head_trial import depends_on_head, head_trial, trace_head
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.inspection.head_trace import find_elementwise_parameters
-from fedgen.server.store.corrections import HEAD_BEFORE_NORM
+from fedgen.server.migrations.corrections import HEAD_BEFORE_NORM
 from fedgen.server.store.file_names import PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment, with_values

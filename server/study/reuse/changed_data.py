@@ -20,6 +20,8 @@ from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
 from fedgen.files.shared.outages import is_file
 from fedgen.network.topology.round_graphs import network_of
+from fedgen.server.migrations.corrections import dataset_as_begun
+from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
 from fedgen.server.run.resuming.embedded_samples import embeds_same_samples
@@ -27,8 +29,6 @@ from fedgen.server.run.resuming.moved_experiment import at_paths_of
 from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
 from fedgen.server.store.code_identity import CodeChanges
-from fedgen.server.store.corrections import dataset_as_begun
-from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from fedgen.migrations import apply_history
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.reuse.stored_settings import nest_settings
-from fedgen.settings import apply_history
 from fedgen.settings.experiment import Experiment
 
 

@@ -10,11 +10,11 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation.defaults.model_objects import load_custom_module, pretrained_models_in
 from fedgen.files.keys import get
+from fedgen.migrations import apply_history
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.matching import DATA_READER_KEYS, StoredRuns
-from fedgen.settings import apply_history
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
 

@@ -26,8 +26,8 @@ from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, read_rounds, with_rounds
 from fedgen.settings.choice import Choice
-from fedgen.settings.conditions import derives_f
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.predicates import derives_f
 from fedgen.training.schedules import is_stretched
 
 

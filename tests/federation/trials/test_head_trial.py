@@ -10,7 +10,7 @@ from fedgen import Experiment, SettingError, registry
 from fedgen.federation import Federation
 from fedgen.federation.notes.module_notes import module_notes
 from fedgen.methods.fedrep import FedRep
-from fedgen.settings.apply_history import complete
+from fedgen.migrations.apply_history import complete
 
 
 def pruned_network() -> nn.Module:

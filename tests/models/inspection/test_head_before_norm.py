@@ -7,7 +7,7 @@ from torch import nn
 import fedgen
 from fedgen.federation import Federation
 from fedgen.models.inspection import head_trace
-from fedgen.server.store import corrections
+from fedgen.server.migrations import corrections
 
 
 def net(norm=nn.BatchNorm1d):

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 import fedgen
-from fedgen.server.store import corrections
-from fedgen.server.store.corrections import CORRECTED, Correction, correction_names, faults_of
+from fedgen.server.migrations import corrections
+from fedgen.server.migrations.corrections import CORRECTED, Correction, correction_names, faults_of
 from fedgen.server.store.stored_run import StoredRun
 
 FAULT = "seed 3 was unlucky"

@@ -24,12 +24,12 @@ from fedgen.federation import Federation
 from fedgen.server.cli import main
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.experiment_file import load_experiment
+from fedgen.server.migrations.old_formats import FORMAT
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.notes.after_training import broken_bound_warnings
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.logs import read_lines
-from fedgen.server.store.old_formats import FORMAT
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.changed_code import RunComparison

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from fedgen.server.store import corrections
-from fedgen.server.store.corrections import faults_of
+from fedgen.server.migrations import corrections
+from fedgen.server.migrations.corrections import faults_of
 
 MOMENTUM = {"name": "sgd", "momentum": 0.9}
 COMPLETE = {"topology": "complete", "mixing": "average", "seed_agreement": True}

@@ -1,4 +1,4 @@
-"""Applies the declarations of `fedgen.settings.history` to the tables of an experiment, without importing torch."""
+"""Applies `fedgen.migrations.history` to the tables of an experiment, without importing torch."""
 
 from __future__ import annotations
 
@@ -13,11 +13,19 @@ from pydantic import BaseModel
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.migrations.history import (
+    HISTORY,
+    USER_FUNCTION,
+    DefaultChanged,
+    Historical,
+    SettingChange,
+    Since,
+    changes_of,
+)
 from fedgen.settings import sections
 from fedgen.settings.choice import format_value
-from fedgen.settings.conditions import Tables
-from fedgen.settings.history import DefaultChanged, SettingHistory, histories_of
 from fedgen.settings.names import PART_OF, PARTS_OF, component_kind
+from fedgen.settings.predicates import Tables
 from fedgen.settings.stored_parts import read_parts
 
 SECTIONS: Mapping[str, type[BaseModel]] = {
@@ -36,7 +44,21 @@ SECTIONS: Mapping[str, type[BaseModel]] = {
 """The tables whose settings affect a result."""
 
 FROZEN_VERSIONS = ("0.1", "0.2", "0.3", "0.4")
-"""The versions whose settings `fedgen.settings.frozen_hash` covers. Their runs recorded no `changed_defaults`."""
+"""The versions whose settings `fedgen.migrations.frozen_hash` covers. Their runs recorded no `changed_defaults`."""
+
+
+@dataclass(frozen=True)
+class SettingHistory:
+    """The changes of one setting, with its current default."""
+
+    default: object
+    since: Since | None
+    changed_defaults: tuple[DefaultChanged, ...]
+
+    @classmethod
+    def of(cls, default: object, changes: Sequence[SettingChange]) -> SettingHistory:
+        since = next((each for each in changes if isinstance(each, Since)), None)
+        return cls(default, since, tuple(each for each in changes if isinstance(each, DefaultChanged)))
 
 
 @dataclass(frozen=True)
@@ -73,35 +95,22 @@ class DeclaredSetting:
 
 def declared_settings(tables: Tables, *, imports: bool = True) -> Iterator[DeclaredSetting]:
     """Yield the settings with a history. With `imports`, also those that custom components inherit."""
-    for name, section in SECTIONS.items():
-        yield from _in_section(name, section, tables.get(name), imports)
+    for name in SECTIONS:
+        if isinstance(table := tables.get(name), dict):
+            histories, kinds = _structure_of(name)
+            for key, history in histories.items():
+                yield DeclaredSetting(f"{name}.{key}", table, key, history)
+            for key, kind in kinds.items():
+                yield from _in_component(f"{name}.{key}", kind, table.get(key), imports)
     yield from _in_component("model", "model", tables.get("model"), imports)
 
 
-def _in_section(path: str, section: type[BaseModel], table: object, imports: bool) -> Iterator[DeclaredSetting]:
-    if not isinstance(table, dict):
-        return
-    histories, kinds, subsections = _structure_of(section)
-    for key, history in histories.items():
-        yield DeclaredSetting(f"{path}.{key}", table, key, history)
-    for key, kind in kinds.items():
-        yield from _in_component(f"{path}.{key}", kind, table.get(key), imports)
-    for key, subsection in subsections.items():
-        yield from _in_section(f"{path}.{key}", subsection, table.get(key), imports)
-
-
 @cache
-def _structure_of(
-    section: type[BaseModel],
-) -> tuple[dict[str, SettingHistory], dict[str, str], dict[str, type[BaseModel]]]:
-    """Return a section's histories, the kinds of its components and its subsections, each by key."""
-    kinds, subsections = {}, {}
-    for key, field in section.model_fields.items():
-        if kind := component_kind(field):
-            kinds[key] = kind
-        elif isinstance(field.default, BaseModel):
-            subsections[key] = type(field.default)
-    return histories_of(section.model_fields), kinds, subsections
+def _structure_of(section: str) -> tuple[dict[str, SettingHistory], dict[str, str]]:
+    """Return a section's histories and the kinds of its components, each by key."""
+    fields = SECTIONS[section].model_fields
+    histories = {key: SettingHistory.of(fields[key].default, changes) for key, changes in changes_of(section).items()}
+    return histories, {key: kind for key, field in fields.items() if (kind := component_kind(field))}
 
 
 def _in_component(path: str, kind: str, table: object, imports: bool) -> Iterator[DeclaredSetting]:
@@ -116,8 +125,7 @@ def _in_component(path: str, kind: str, table: object, imports: bool) -> Iterato
         histories = _inherited_histories(kind, name) if imports else {}
     else:
         name = registry.registered_as(kind, name)
-        stored = read_parts()["history"].get(kind, {}).get(name, {})
-        histories = {key: SettingHistory.from_json(history) for key, history in stored.items()}
+        histories = _builtin_histories(kind, name)
     for key, history in histories.items():
         yield DeclaredSetting(f"{path}.{key}", table, key, history)
     for key, type_name in read_parts()["types"].get(kind, {}).get(name, {}).items():
@@ -125,13 +133,33 @@ def _in_component(path: str, kind: str, table: object, imports: bool) -> Iterato
             yield from _in_component(f"{path}.{key}", type_name.partition(" ")[2], table.get(key), imports)
 
 
+@cache
+def _builtin_histories(kind: str, name: str) -> dict[str, SettingHistory]:
+    defaults = read_parts()["versioned_defaults"].get(kind, {}).get(name, {})  # incomplete until `make reference`
+    changes = changes_of(kind, name)
+    return {key: SettingHistory.of(defaults[key], changes[key]) for key in changes if key in defaults}
+
+
 def _inherited_histories(kind: str, name: str) -> dict[str, SettingHistory]:
+    """Return the histories of the parameters that a custom component has from fedgen."""
     try:
         component = registry.find(kind, name)
     except SettingError:  # which whoever needs the component reports
         return {}
-    is_class = isinstance(component, type)
-    return histories_of(registry.parameters(component).model_fields) if is_class else {}
+    if hasattr(component, "user_parameters"):
+        fields = registry.parameters(component).model_fields
+        added = fields.keys() - set(component.user_parameters)
+        changes = changes_of(kind, USER_FUNCTION)
+        return {key: SettingHistory.of(fields[key].default, changes[key]) for key in changes if key in added}
+
+    # A dataclass shares the objects of its inherited fields with its base class.
+    histories = {}
+    for key, field in getattr(component, "__dataclass_fields__", {}).items():
+        builtins = {name for change in HISTORY if change.setting == f"{kind}.{key}" for name in change.of}
+        for builtin in sorted(builtins - {USER_FUNCTION}):
+            if field is getattr(registry.find(kind, builtin), "__dataclass_fields__", {}).get(key):
+                histories[key] = _builtin_histories(kind, builtin)[key]
+    return histories
 
 
 def absent_settings(stored: Tables) -> frozenset[str]:
@@ -147,7 +175,7 @@ def complete(stored: Tables, *, imports: bool = True) -> Table:
     """
     completed = deepcopy(dict(stored))
     for setting in declared_settings(completed, imports=imports):
-        if setting.value is None and (setting.history.since or setting.history.changed_defaults):
+        if setting.value is None:
             setting.table[setting.key] = setting.value_if_absent(stored)
     return completed
 
@@ -237,7 +265,7 @@ def historical_notes(tables: Tables) -> Iterator[str]:
     """Yield a note for each switch that is set to the behaviour of an earlier version."""
     for setting in declared_settings(tables):
         history = setting.history
-        if history.is_historical and history.since and not setting.equals(history.default):
+        if isinstance(history.since, Historical) and not setting.equals(history.default):
             yield (
                 f"{setting.path} = {format_value(setting.value)} repeats the behaviour of an earlier version "
                 "(see docs/upgrading.md); leave it out of new experiments"

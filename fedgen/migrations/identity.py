@@ -6,14 +6,14 @@ from collections.abc import Collection
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import drop
-from fedgen.settings import frozen_hash
-from fedgen.settings.apply_history import (
+from fedgen.migrations import frozen_hash
+from fedgen.migrations.apply_history import (
     FROZEN_VERSIONS,
     declared_settings,
     with_equivalent_defaults,
     without_earlier_values,
 )
-from fedgen.settings.conditions import Tables
+from fedgen.settings.predicates import Tables
 
 
 def decisive_settings(tables: Tables) -> Table:

@@ -20,26 +20,22 @@ from fedgen.files.keys import get
 from fedgen.files.split_names import NamedSplits
 from fedgen.files.table import are_numbers
 from fedgen.migrations import retired
-from fedgen.server.store.file_names import CLIENT_TESTS, PARTITION, PREPARATION
-from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.store.stored_warnings import events_with
-from fedgen.settings.choice import name_of
-from fedgen.settings.conditions import (
-    BANKING77_TEST,
-    Tables,
+from fedgen.migrations.conditions import (
     augments_in_custom_loop,
-    dataset_before_encoding,
     has_custom_rule_or_attack,
-    is_gossip,
     lists_edges,
     lists_sorted_samples,
     may_have_named_norms,
     may_list_client_files,
     pools_robustly,
     trains_on_own_texts,
-    uses_spsa,
 )
+from fedgen.server.store.file_names import CLIENT_TESTS, PARTITION, PREPARATION
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.store.stored_warnings import events_with
+from fedgen.settings.choice import name_of
 from fedgen.settings.label_kinds import WITH_KIND, is_regression_loss
+from fedgen.settings.predicates import BANKING77_TEST, Tables, dataset_before_encoding, is_gossip, uses_spsa
 from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 
 CORRECTED = "corrections"

@@ -1,19 +1,25 @@
-"""The conditions that declarations of `fedgen.settings.history` name.
+"""The conditions under which an entry of `fedgen.migrations.history` or a correction concerns a stored run.
 
 Each takes the tables of an experiment, which may lack any key if an earlier version has stored them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import PurePath
-from typing import Any
 
 from fedgen.basics.published_names import is_pretrained
 from fedgen.files.keys import get
+from fedgen.settings.predicates import (
+    WITH_LOGITS,
+    Tables,
+    dataset_before_encoding,
+    has_defence,
+    has_pretrained_model,
+    is_gossip,
+    is_part_of_banking77,
+    uses_spsa,
+)
 from fedgen.settings.stored_parts import read_parts
-
-Tables = Mapping[str, Any]
 
 WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10", "table", "text")
 """Data sets whose samples are vectors."""
@@ -21,26 +27,11 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 TOKENISED = ("chat", "corpus", "tokenised")
 """Data sets whose samples are the tokens of texts."""
 
-BANKING77_TEST = "banking77/test.csv"
-"""The test file that belongs to the default `train` of the data sets `corpus`, `text` and `tokenised`."""
-
 DATA_SUFFIXES = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".parquet")
 """The usual suffixes of the files of tables and texts."""
 
 SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
 """Data sets whose reader sorts the samples."""
-
-WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
-"""Models whose outputs mean the same whether or not a trial checks them."""
-
-WITH_KNOWN_HEAD = WITH_LOGITS
-"""Models whose head every version has found. A model that a user has registered is not among them."""
-
-FEW_CLIENTS = 14
-"""The largest number of clients of which a tenth rounds to one."""
-
-MERGES = ("delta_sum", "variance_correction")
-"""Rule wrappers that are no defence."""
 
 
 def _is_custom(tables: Tables, component: str) -> bool:
@@ -51,17 +42,8 @@ def always(tables: Tables) -> bool:
     return True
 
 
-def is_gossip(tables: Tables) -> bool:
-    return bool(get(tables, "federation.mode") == "gossip")
-
-
 def compresses_gossip(tables: Tables) -> bool:
     return is_gossip(tables) and get(tables, "training.compression.name", "none") != "none"
-
-
-def has_pretrained_model(tables: Tables) -> bool:
-    name = get(tables, "model.name", "")
-    return name == "transformers" or is_pretrained(name)
 
 
 def may_have_pretrained_convolutions(tables: Tables) -> bool:
@@ -88,41 +70,14 @@ def may_have_object_defaults(tables: Tables) -> bool:
     return has_custom_model(tables) and (reads_texts or scores_tokens or has_lora_for_own_loss)
 
 
-def has_known_head(tables: Tables) -> bool:
-    return get(tables, "model.name", "mlp") in WITH_KNOWN_HEAD or has_pretrained_model(tables)
-
-
-def uses_custom_head(tables: Tables) -> bool:
-    """Return whether the last layer of a user's module, registered or not, decides what is trained or sent."""
-    has_subset = get(tables, "model.trained.name", "all") not in ("all", "names")
-    return not has_known_head(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
-
-
-def may_use_custom_head(tables: Tables) -> bool:
-    """Like `uses_custom_head`, but also count a user's method, which may be a subclass of FedRep."""
-    is_builtin_method = get(tables, "training.method.name", "sgd") in read_parts()["types"]["method"]
-    return uses_custom_head(tables) or not (is_builtin_method or has_known_head(tables))
-
-
 def has_custom_dataset(tables: Tables) -> bool:
     return _is_custom(tables, "data.dataset")
-
-
-def dataset_before_encoding(tables: Tables) -> Tables:
-    dataset = get(tables, "data.dataset", {})
-    if get(dataset, "name") == "encoded":
-        dataset = get(dataset, "dataset", "mnist")
-    return dataset if isinstance(dataset, Mapping) else {"name": dataset}
 
 
 def encodes_own_data(tables: Tables) -> bool:
     """Return whether the encoded data set is one of the user's tables, texts or Python data, or from the Hub."""
     name = str(dataset_before_encoding(tables).get("name"))
     return name in ("table", "text", "hub", *TOKENISED) or ":" in name or is_pretrained(name)
-
-
-def is_part_of_banking77(train: object) -> bool:
-    return isinstance(train, str) and PurePath(train).parent.name == "banking77"
 
 
 def trains_on_own_texts(tables: Tables) -> bool:
@@ -204,12 +159,6 @@ def may_have_named_norms(tables: Tables) -> bool:
     return get(tables, "model.name") not in ("cnn", "lenet", "logistic", "mlp")
 
 
-def has_defence(tables: Tables) -> bool:
-    wrappers = get(tables, "aggregation.wrappers", ())
-    is_mean = get(tables, "aggregation.rule.name", "mean") == "mean"
-    return not is_mean or any(get(wrapper, "name") not in MERGES for wrapper in wrappers)
-
-
 def pools_robustly(tables: Tables) -> bool:
     """Return whether a robust rule may limit the class statistics of GGEUR, a subclass of it, or a GAN."""
     has_ggeur = any(get(wrapper, "pooling") for wrapper in get(tables, "training.wrappers", ()))
@@ -227,21 +176,6 @@ def leaves_z_unset(tables: Tables) -> bool:
 
 def leaves_radius_unset(tables: Tables) -> bool:
     return get(tables, "byzantine.attack.radius") is None
-
-
-RULES_CHOOSING_F = ("auto", "learned_weights")
-"""The rules whose default f is just under a quarter of the cohort, whatever attackers are declared."""
-
-
-def derives_f(tables: Tables) -> bool:
-    """Return whether an unset f follows the declared attackers.
-
-    The `RULES_CHOOSING_F` have their own unless peers merge models, and the cohorts of a Flower app are unknown.
-    """
-    merges_models = is_gossip(tables) and not uses_spsa(tables)
-    chooses_f = get(tables, "aggregation.rule.name") in RULES_CHOOSING_F and not merges_models
-    is_app = get(tables, "data.dataset.name") == "app"
-    return bool(get(tables, "byzantine.clients")) and has_defence(tables) and not (chooses_f or is_app)
 
 
 def deals_domains_evenly(tables: Tables) -> bool:
@@ -268,11 +202,6 @@ def has_trace(tables: Tables) -> bool:
     return bool(get(tables, "virtual_time.trace"))
 
 
-def uses_spsa(tables: Tables) -> bool:
-    """Return whether the method is SPSA, or a subclass of it."""
-    return get(tables, "training.method.eps_schedule") is not None or get(tables, "training.method.name") == "spsa"
-
-
 def has_auto_lr(tables: Tables) -> bool:
     return bool(get(tables, "training.optimizer.lr") == "auto")
 
@@ -281,21 +210,3 @@ def may_measure_rate_of_adapters(tables: Tables) -> bool:
     """Return whether SPSA chooses the learning rate, and may train LoRA or shifts in a Hugging Face model."""
     has_adapters = has_pretrained_model(tables) and get(tables, "model.trained.name") in ("lora", "shifts")
     return uses_spsa(tables) and has_auto_lr(tables) and (has_adapters or has_custom_model(tables))
-
-
-def has_privacy(tables: Tables) -> bool:
-    """Return whether anything adds the noise of differential privacy."""
-    owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]
-    has_epsilon = any(get(owner, "epsilon") is not None for owner in owners)
-    return has_epsilon or get(tables, "privacy.release.name", "none") != "none"
-
-
-def trains_all_by_default(tables: Tables) -> bool:
-    """Return whether the default cohort has all clients, because a tenth would be one.
-
-    With privacy, sampling amplifies the guarantee. With a buffer, the cohort is only the default concurrency. A
-    fixed number of attackers per cohort also presumes sampling.
-    """
-    if get(tables, "data.clients", 0) > FEW_CLIENTS or get(tables, "byzantine.per_cohort"):
-        return False
-    return not (is_gossip(tables) or get(tables, "federation.buffer") or has_privacy(tables))

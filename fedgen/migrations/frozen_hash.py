@@ -1,6 +1,6 @@
 """The hash of the settings as versions up to 0.4.0 stored it, in run folders and in the names of a study's runs.
 
-Nothing here may change. A new setting declares its history on its field instead (`fedgen.settings.history`).
+Nothing here may change. A new setting gets an entry in `fedgen.migrations.history` instead.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from copy import deepcopy
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import ABSENT, drop, get, put
+from fedgen.migrations.conditions import may_return_probabilities
 from fedgen.migrations.keys import RENAMED_KEYS
 from fedgen.settings.choice import name_of
-from fedgen.settings.conditions import Tables, may_return_probabilities
 from fedgen.settings.idle import DEVICES
+from fedgen.settings.predicates import Tables
 
 LATER_OF_BACKDOORS: Mapping[str, tuple[object, ...]] = {
     "byzantine.attack.pattern": ("square",),

@@ -1,0 +1,108 @@
+"""Questions about the tables of an experiment on which defaults and notes depend. Any key may be missing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import Any
+
+from fedgen.basics.published_names import is_pretrained
+from fedgen.files.keys import get
+from fedgen.settings.stored_parts import read_parts
+
+Tables = Mapping[str, Any]
+
+BANKING77_TEST = "banking77/test.csv"
+"""The test file that belongs to the default `train` of the data sets `corpus`, `text` and `tokenised`."""
+
+WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
+"""Models whose outputs mean the same whether or not a trial checks them."""
+
+WITH_KNOWN_HEAD = WITH_LOGITS
+"""Models whose head every version has found. A model that a user has registered is not among them."""
+
+FEW_CLIENTS = 14
+"""The largest number of clients of which a tenth rounds to one."""
+
+MERGES = ("delta_sum", "variance_correction")
+"""Rule wrappers that are no defence."""
+
+
+def is_gossip(tables: Tables) -> bool:
+    return bool(get(tables, "federation.mode") == "gossip")
+
+
+def has_pretrained_model(tables: Tables) -> bool:
+    name = get(tables, "model.name", "")
+    return name == "transformers" or is_pretrained(name)
+
+
+def has_known_head(tables: Tables) -> bool:
+    return get(tables, "model.name", "mlp") in WITH_KNOWN_HEAD or has_pretrained_model(tables)
+
+
+def uses_custom_head(tables: Tables) -> bool:
+    """Return whether the last layer of a user's module, registered or not, decides what is trained or sent."""
+    has_subset = get(tables, "model.trained.name", "all") not in ("all", "names")
+    return not has_known_head(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
+
+
+def may_use_custom_head(tables: Tables) -> bool:
+    """Like `uses_custom_head`, but also count a user's method, which may be a subclass of FedRep."""
+    is_builtin_method = get(tables, "training.method.name", "sgd") in read_parts()["types"]["method"]
+    return uses_custom_head(tables) or not (is_builtin_method or has_known_head(tables))
+
+
+def dataset_before_encoding(tables: Tables) -> Tables:
+    dataset = get(tables, "data.dataset", {})
+    if get(dataset, "name") == "encoded":
+        dataset = get(dataset, "dataset", "mnist")
+    return dataset if isinstance(dataset, Mapping) else {"name": dataset}
+
+
+def is_part_of_banking77(train: object) -> bool:
+    return isinstance(train, str) and PurePath(train).parent.name == "banking77"
+
+
+def has_defence(tables: Tables) -> bool:
+    wrappers = get(tables, "aggregation.wrappers", ())
+    is_mean = get(tables, "aggregation.rule.name", "mean") == "mean"
+    return not is_mean or any(get(wrapper, "name") not in MERGES for wrapper in wrappers)
+
+
+RULES_CHOOSING_F = ("auto", "learned_weights")
+"""The rules whose default f is just under a quarter of the cohort, whatever attackers are declared."""
+
+
+def derives_f(tables: Tables) -> bool:
+    """Return whether an unset f follows the declared attackers.
+
+    The `RULES_CHOOSING_F` have their own unless peers merge models, and the cohorts of a Flower app are unknown.
+    """
+    merges_models = is_gossip(tables) and not uses_spsa(tables)
+    chooses_f = get(tables, "aggregation.rule.name") in RULES_CHOOSING_F and not merges_models
+    is_app = get(tables, "data.dataset.name") == "app"
+    return bool(get(tables, "byzantine.clients")) and has_defence(tables) and not (chooses_f or is_app)
+
+
+def uses_spsa(tables: Tables) -> bool:
+    """Return whether the method is SPSA, or a subclass of it."""
+    return get(tables, "training.method.eps_schedule") is not None or get(tables, "training.method.name") == "spsa"
+
+
+def has_privacy(tables: Tables) -> bool:
+    """Return whether anything adds the noise of differential privacy."""
+    owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]
+    has_epsilon = any(get(owner, "epsilon") is not None for owner in owners)
+    return has_epsilon or get(tables, "privacy.release.name", "none") != "none"
+
+
+def trains_all_by_default(tables: Tables) -> bool:
+    """Return whether the default cohort has all clients, because a tenth would be one.
+
+    With privacy, sampling amplifies the guarantee. With a buffer, the cohort is only the default concurrency. A
+    fixed number of attackers per cohort also presumes sampling.
+    """
+    if get(tables, "data.clients", 0) > FEW_CLIENTS or get(tables, "byzantine.per_cohort"):
+        return False
+    return not (is_gossip(tables) or get(tables, "federation.buffer") or has_privacy(tables))
