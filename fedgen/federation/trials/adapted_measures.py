@@ -29,7 +29,8 @@ from fedgen.evaluation.adapting import adapted, with_call, with_targets, without
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation.trials.output_trial import find_form
-from fedgen.models.model import Model, PerSample
+from fedgen.models.base.flat_model import PerSample
+from fedgen.models.model import Model
 from fedgen.settings.sections import ModelSection
 
 

@@ -20,8 +20,9 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.activation_checkpointing import blocks_of
+from fedgen.models.base.flat_model import PerSample
 from fedgen.models.hub.task_modules import LanguageModel, Outputs
-from fedgen.models.model import Model, PerSample
+from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Tensors

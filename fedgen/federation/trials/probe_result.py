@@ -15,12 +15,13 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
 from fedgen.evaluation.units import Units
 from fedgen.federation.trials.adapted_measures import adapt_measures
+from fedgen.models.base.flat_model import GradientReach
 from fedgen.models.changing_buffers import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.hub.prompt_trial import PromptFindings, PromptKey
 from fedgen.models.inspection.last_layer import LastLayer
-from fedgen.models.model import GradientReach, Model
+from fedgen.models.model import Model
 from fedgen.settings.sections import ModelSection
 
 

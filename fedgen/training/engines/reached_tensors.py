@@ -13,9 +13,10 @@ from torch import Tensor, nn
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.machine.random_generator import isolated_rng
+from fedgen.models.base.flat_model import GradientReach
 from fedgen.models.inspection.attributes import OF_EVERY_MODULE
 from fedgen.models.inspection.autograd_graph import graph_leaves
-from fedgen.models.model import GradientReach, Model
+from fedgen.models.model import Model
 
 DEPTH = 8
 """The number of references that are followed from the loss to find the name of a tensor."""

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedgen.evaluation import losses
 from fedgen.evaluation.losses import WeighedCrossEntropy
-from fedgen.models.model import PerSample
+from fedgen.models.base.flat_model import PerSample
 from fedgen.parameters import Array
 
 Objective = Callable[[Array, Array], tuple[Array, Array]]

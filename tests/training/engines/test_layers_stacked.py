@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy
-from fedgen.models.model import PerSample
+from fedgen.models.base.flat_model import PerSample
 from fedgen.training.engines.stacked_losses import OBJECTIVES
 from fedgen.training.layers import LAYERS, Draws
 

@@ -1,0 +1,1 @@
+"""The base classes of `Model`: its modules and rows, and its evaluation."""
