@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedgen import registry
 from fedgen.aggregation.base import RuleWrapper
@@ -39,6 +39,6 @@ def ignores_f(rule: Rule) -> bool:
     return vars(type(rule)).get("without_f") == "same"
 
 
-def _find_classes(aggregation: AggregationSection) -> tuple[Any, list[Any]]:
+def _find_classes(aggregation: AggregationSection) -> tuple[type[Rule], list[type[Rule]]]:
     wrapper_classes = [registry.declared_class("rule_wrapper", wrapper.name) for wrapper in aggregation.wrappers]
     return registry.declared_class("rule", aggregation.rule.name), wrapper_classes

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 
@@ -24,7 +25,7 @@ from fedgen.settings.experiment import Experiment
 
 def owners_of(experiment: Experiment) -> tuple[str, ...]:
     """The names of the peers, if their data have some; a graph can be drawn without the data, too."""
-    partition = registry.declared_class("partition", experiment.data.partition.name)
+    partition = cast(type[Partition], registry.declared_class("partition", experiment.data.partition.name))
     if partition.owned is Partition.owned:
         return ()
     try:
