@@ -122,3 +122,15 @@ def test_an_older_study_begins_no_further_run(no_locks, tmp_path, monkeypatch):
     with pytest.raises(TakenOver):
         fedgen.sweep(experiment(3), **options)
     assert files_in(tmp_path) == written
+
+
+def test_only_the_ray_folder_of_a_dead_process_is_removed(tmp_path):
+    folder = fedgen.run(experiment(2), tmp_path / "run", progress=False).folder
+    of_original = run_folder.ray_home.__wrapped__()  # as if a copy of its run were resumed
+    of_killed = tmp_path / f"{run_folder.PREFIX}killed"
+    of_killed.mkdir()
+    (of_killed / run_folder.LOCK).touch()
+    for rounds, home in enumerate((of_original, of_killed), 3):
+        (folder / run_folder.LOCK).write_text(str(home))
+        fedgen.resume(folder, rounds=rounds, progress=False)
+    assert (of_original.exists(), of_killed.exists()) == (True, False)
