@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import shutil
 from collections.abc import Callable
@@ -199,3 +200,19 @@ def test_a_damaged_checkpoint_of_a_later_round_is_not_kept(tmp_path: Path) -> No
     (folder / "round-000008.tmp").write_bytes(b"left by a killed run")
     checkpoint.save(tmp_path, RunState(4, {"model": torch.ones(3)}), CheckpointInfo({}, "", 0.0), keep=1)
     assert [path.name for path in folder.iterdir()] == ["round-000004.safetensors"]
+
+
+@pytest.mark.parametrize("spills", [False, True])
+def test_state_of_many_tensors_needs_few_open_files(spills, large, tmp_path):
+    state = {f"tensor{number}": torch.full((2, 3), float(number)) for number in range(300)}
+    store, clients = client_store.ClientStore(tmp_path), torch.arange(2)
+    store.commit(clients, state)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 100, limits[1]))
+    try:
+        if spills:
+            store.settle()
+        restored = client_store.ClientStore.restore(store.tensors(), tmp_path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    torch.testing.assert_close(restored.take(clients), state)
