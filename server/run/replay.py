@@ -80,7 +80,7 @@ def replay(
     _check_start_is_known(federation, folder, from_checkpoint)
 
     # Apply the log to the start model. `last` is the round after which the state stands, and -1 before round 0.
-    last, start = _begin(federation, folder, step) if from_checkpoint else (-1, federation.method.initial_state(0))
+    last, start = _begin(federation, recorded, step) if from_checkpoint else (-1, federation.method.initial_state(0))
     state = start
     rounds = 0
     log = federation.method.log()
@@ -137,9 +137,15 @@ def _digest(federation: Federation, folder: Path, state: Tensors) -> str:
     return checkpoint.digest({**stored, "model": models})
 
 
-def _begin(federation: Federation, folder: Path, step: int | None) -> tuple[int, Tensors]:
+def _begin(federation: Federation, recorded: Recorded, step: int | None) -> tuple[int, Tensors]:
     """(round, the state after it) of the newest checkpoint up to a step; -1 and the start model without one."""
-    loaded = checkpoint.load_newest(folder, None if step is None else step + 1)
+    loaded = checkpoint.load_newest(recorded.folder, None if step is None else step + 1)
+    needs_checkpoint = federation.method.setup_rounds or OTHER_WEIGHTS in recorded.environment
+    if needs_checkpoint and (loaded is None or loaded[0].round < 0):
+        raise SettingError(
+            f"{recorded.folder} has no checkpoint{'' if step is None else f' at or before --step {step}'}, and "
+            f"{file_names.UPDATES} does not hold its start model; runtime.keep_checkpoints sets how many are kept"
+        )
     if loaded is None:
         return -1, federation.method.initial_state(0)
     run_state = loaded[0].on(federation.learner.device)

@@ -397,3 +397,15 @@ def test_the_report_shows_the_derivatives_of_the_last_step() -> None:
     received = SpsaMessages(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
     rows = tabulate_last_step(log_format, log_format.encode(LogRecord(0, received), b"")).rows
     assert [row[:3] for row in rows] == [(0, 5.0, "rises"), (2, -7.0, "falls"), (3, 0.0, "stays")]
+
+
+def test_replay_refuses_a_step_before_all_checkpoints_if_the_start_is_not_logged(tmp_path: Path) -> None:
+    settings = build_experiment(
+        training={"wrappers": [{"name": "ggeur", "start": "ridge"}]},
+        federation={"rounds": 6},
+        runtime={"checkpoint_every": 2, "keep_checkpoints": 2},
+    )
+    folder = run(settings, tmp_path / "run").folder
+    assert fedgen.replay(folder, step=4, from_checkpoint=True).round == 4
+    with pytest.raises(SettingError, match="no checkpoint at or before --step 1"):
+        fedgen.replay(folder, step=1, from_checkpoint=True)
