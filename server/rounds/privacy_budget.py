@@ -151,6 +151,11 @@ def draws_noise(federation: Federation, round: int) -> bool:
     return not repeats_noise(federation) and (_has_mechanism(federation) or bool(federation.method.planned(round)))
 
 
+def may_spend_privacy(federation: Federation, round: int) -> bool:
+    """Return whether an exchange is planned to release something with new noise."""
+    return draws_noise(federation, round) and bool(expected_ledger(federation, Ledger(), round, attempts=1).paid)
+
+
 def _is_setup(round: int) -> bool:
     return round < 0
 

@@ -1,7 +1,8 @@
 """Charges the noisy exchanges that a run has released, but that the checkpoint to which it returns does not know.
 
-Every such exchange is followed by a checkpoint, so this happens only if checkpoints are damaged or deleted. The lost
-exchanges are listed in privacy.json, and each checkpoint says how many entries of that list its ledger includes.
+Every exchange that may release something is followed by a checkpoint, so this happens only if checkpoints are damaged
+or deleted. The lost exchanges are listed in privacy.json, and each checkpoint says how many entries of that list its
+ledger includes.
 """
 
 from __future__ import annotations

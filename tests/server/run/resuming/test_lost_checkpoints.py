@@ -111,3 +111,19 @@ def test_a_log_is_closed_at_every_sync_and_a_failed_sync_is_not_repeated(tmp_pat
                 journal.sync()
     journal.close()
     assert fsync.call_count == 1
+
+
+def test_ticks_without_a_release_cost_nothing_after_a_kill(tmp_path):
+    class Copy(fedgen.Observer):
+        def round(self, record):
+            if record.round == 4:
+                shutil.copytree(tmp_path / "whole", tmp_path / "killed")
+
+    idle = experiment(12, epsilon=8.0, unit="sample").replace(
+        federation={"mode": "gossip"}, gossip={"clock": "events"}, runtime={"checkpoint_every": 3}
+    )
+    whole = fedgen.run(idle, tmp_path / "whole", observers=[Copy()], progress=False)
+    assert not any(record.bytes.up for record in whole.records[:5])
+    resumed = fedgen.resume(tmp_path / "killed", progress=False)
+    assert (resumed.rounds, resumed.privacy["epsilon"]) == (whole.rounds, whole.privacy["epsilon"])
+    assert "privacy_cost" not in {warning.topic for warning in resumed.warnings}
