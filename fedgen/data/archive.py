@@ -13,9 +13,9 @@ from zipfile import BadZipFile, ZipFile
 import numpy as np
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from fedgen.files.tensor_reading import read_tensors
 from fedgen import registry
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.scaling import single
@@ -184,7 +184,7 @@ def load_adapters(module: nn.Module, name: str) -> None:
 def read_weights(name: str) -> Tensors:
     path = weights_file(name)
     try:
-        return load_file(path)
+        return read_tensors(path)
     except (OSError, SafetensorError) as error:
         raise SettingError(f"model.weights = {name!r} is not a readable .safetensors file ({error})") from error
 

@@ -4,10 +4,14 @@ import errno
 import glob
 import os
 import sqlite3
+from contextlib import nullcontext
+from pathlib import Path
 from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 
+from fedgen.data.archive import read_weights
+from fedgen.files import tensor_reading
 from fedgen.data.hub_datasets import dataset_revision
 from fedgen.data.hub_models import _local_model
 from fedgen.data.vision.image_decoding import open_image, size_of
@@ -35,6 +39,35 @@ def test_an_error_is_no_answer(no_pauses, tmp_path, number, tries, call, ask):
         ask(tmp_path)
     assert failing.call_count == tries
     assert not ask(tmp_path / "absent")
+
+
+@pytest.mark.parametrize("name", ["ECOMM", "EREMOTEIO"])
+def test_an_outage_of_beegfs_is_retried(no_pauses, name):
+    if not hasattr(errno, name):
+        pytest.skip("only Linux has this error")
+    assert with_retries(Mock(side_effect=[failure(getattr(errno, name)), "read"])) == "read"
+
+
+def test_a_folder_whose_type_cannot_be_read_is_not_left_out(no_pauses, tmp_path):
+    entry = Mock(is_dir=Mock(side_effect=failure(errno.EIO)))
+    entry.name = "run"
+    with patch("os.scandir", lambda folder: nullcontext([entry])), pytest.raises(Unavailable):
+        outages.find_files(tmp_path, "*.json")
+
+
+def test_weights_without_permission_are_neither_damaged_nor_missing(tiny, run_in):
+    result = run_in(tiny(data={"validation": 0.2}))
+    open_file = Path.open
+
+    def open_others(path, *arguments, **keywords):
+        if path.suffix == ".safetensors":
+            raise failure(errno.EACCES)
+        return open_file(path, *arguments, **keywords)
+
+    with patch.object(tensor_reading, "safe_open", side_effect=FileNotFoundError), patch.object(Path, "open", open_others):
+        for read in (lambda: result.model(best=True), lambda: read_weights(str(result.folder))):
+            with pytest.raises(Unavailable, match="let this user read it"):
+                read()
 
 
 def test_a_stop_ends_the_pauses_but_not_the_tries():

@@ -10,6 +10,7 @@ from pathlib import Path
 from traceback import walk_stack
 from unittest.mock import patch
 
+from fedgen.files import tensor_reading
 from fedgen.files.shared import outages
 from fedgen.server.store import checkpoint
 
@@ -56,7 +57,7 @@ class Faults:
         file = real_open(path, *arguments, **options)
         return _File(file, path, self) if isinstance(path, str | Path) and str(path).startswith(self.home) else file
 
-    def safe_open(self, path, *arguments, real_open=checkpoint.safe_open):
+    def safe_open(self, path, *arguments, real_open=tensor_reading.safe_open):
         try:
             self.note("safe_open", path)
         except OSError:
@@ -75,7 +76,7 @@ class Faults:
                 stack.enter_context(patch(name, replacement))
             for module in (io, builtins):
                 stack.enter_context(patch.object(module, "open", self.open))
-            stack.enter_context(patch.object(checkpoint, "safe_open", self.safe_open))
+            stack.enter_context(patch.object(tensor_reading, "safe_open", self.safe_open))
             stack.enter_context(patch.object(outages, "PAUSES_S", (0, 0, 0)))
             yield self
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 from typing import TypeVar
@@ -25,6 +26,7 @@ T = TypeVar("T")
 TRANSIENT = frozenset(
     {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EBUSY, errno.ENOTCONN, errno.EHOSTDOWN}
     | {errno.ECONNRESET, errno.ECONNABORTED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ESHUTDOWN}
+    | {getattr(errno, name) for name in ("ECOMM", "EREMOTEIO") if hasattr(errno, name)}  # BeeGFS's, on Linux only
 )
 """The errors with which a network file system reports an outage."""
 
@@ -164,14 +166,24 @@ def find_files(top: Path, *patterns: str) -> list[Path]:
     Like `Path.rglob`, it enters no link to a folder, and no subfolder that belongs to others.
     """
 
-    def check(error: OSError) -> None:
-        belongs_to_others = isinstance(error, PermissionError) and error.filename != str(top)
-        if error.errno not in NO_SUCH_FILE and not belongs_to_others:
-            raise error
+    def list_entries(folder: Path) -> list[tuple[Path, bool]]:
+        with os.scandir(folder) as entries:
+            return [(folder / entry.name, entry.is_dir(follow_symlinks=False)) for entry in entries]
+
+    def entries_of(folder: Path) -> list[tuple[Path, bool]]:
+        try:
+            return reading(folder, partial(list_entries, folder))
+        except OSError:  # there is no such folder
+            return []
 
     paths: list[Path] = []
-    for folder, _, names in reading(top, lambda: list(os.walk(top, onerror=check))):
-        paths += [Path(folder, name) for name in names if any(fnmatchcase(name, pattern) for pattern in patterns)]
+    pending = entries_of(top)
+    while pending:
+        path, is_subfolder = pending.pop()
+        if is_subfolder:
+            pending += if_permitted(partial(entries_of, path), [])
+        elif any(fnmatchcase(path.name, pattern) for pattern in patterns):
+            paths.append(path)
     return sorted(filter(is_file, paths))
 
 

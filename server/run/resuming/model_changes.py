@@ -15,6 +15,7 @@ from typing import Any
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
+from fedgen.files.tensor_reading import read_tensor_file
 from fedgen.basics.context_variables import set_within
 from fedgen.custom import objects
 from fedgen.custom.analysis.fingerprint import fingerprint
@@ -138,5 +139,5 @@ def _shapes_in(path: Path) -> dict[str, tuple[int, ...]]:
         return {name: tuple(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
 
     with suppress(OSError, SafetensorError):
-        return checkpoint.read_tensor_file(path, read)
+        return read_tensor_file(path, read)
     return {}

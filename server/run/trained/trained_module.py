@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from fedgen.files.tensor_reading import read_tensors
 from fedgen import registry
 from fedgen.custom import objects
 from fedgen.custom.module_copy import snapshot
@@ -109,7 +109,7 @@ def _loaded_into(
         raise SettingError(f"{folder} builds its model from model.name {section.name!r}; leave `like` out")
     path = folder / file_names.MODEL
     if path.exists() and not section.save_trained_only:
-        stored = load_file(path)
+        stored = read_tensors(path)
         if extra := [name for name, _ in module.named_parameters() if name not in stored]:
             raise SettingError(f"`like` has {extra[0]!r}, which {path} does not have; pass a module as in the run")
     with objects.standing_in(section.name, lambda **_: module):

@@ -15,9 +15,10 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from safetensors import safe_open
-from safetensors.torch import load_file, save
+from safetensors.torch import save
 from torch import Tensor
 
+from fedgen.files.tensor_reading import read_tensors
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import ExchangeInputs
@@ -243,7 +244,7 @@ class StateFolder:
             return {}
         path = self._state(run, token)
         if exists(path):
-            return {name: canonical(value) for name, value in load_file(path).items()}
+            return {name: canonical(value) for name, value in read_tensors(path).items()}
         if exists(self.home / RESET):
             return {}
         raise Refused(
