@@ -114,6 +114,7 @@ def test_index_lists_are_the_shards_without_the_held_out_samples(tmp_path_factor
         ("[[0, 1], [2.5]]", r"client 1: expected a list of sample numbers, got \[2\.5\]"),
         ('{"a": [0], "b": [10]}', "client 'b': sample 10 does not exist; .* numbered from 0 to 9"),
         ("[[0, 1], [1, 2]]", "clients 0 and 1 both hold sample 1"),
+        ('{"users": [0, 1], "num_samples": [2, 2], "user_data": {"0": {}}}', "'user_data'.*for each client"),
         ("[[0, 1, 0]]", "client 0 lists sample 0 twice"),
         ("[[0, 1]]", r"has 1 lists; set data\.clients = 1"),
     ],
