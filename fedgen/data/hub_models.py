@@ -65,7 +65,7 @@ def package(name: str, extra: str = "hub") -> Any:
     try:
         return import_module(name)
     except (ImportError, RuntimeError) as error:  # the latter: a torchvision that was built for another torch
-        remedy = f'pip install "fedgen[{extra}]"'
+        remedy = f"in fedgen's source folder, run pip install '.[{extra}]'"
         raise SettingError(f"pretrained models and data sets need the package {name} ({error}); {remedy}") from error
 
 

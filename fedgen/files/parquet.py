@@ -59,7 +59,7 @@ def _library(path: Path) -> Any:
         return import_module("pyarrow.parquet")
     except ImportError as error:
         raise SettingError(
-            f'{path} is a Parquet file, and pyarrow is not installed; pip install "fedgen[tables]", or save it as CSV'
+            f"{path} is a Parquet file, and pyarrow is not installed; pip install pyarrow, or save it as CSV"
         ) from error
 
 

@@ -29,7 +29,7 @@ WITH_SHEET = re.compile(r"(.+\.xls[xm])(?:#(.+))?", re.IGNORECASE)
 ROWS_FOR_TABLE = 200
 """The number of rows from which it is inferred whether a sheet has a table."""
 
-NEEDED = 'openpyxl is not installed; pip install "fedgen[xlsx]", or save it as CSV'
+NEEDED = "openpyxl is not installed; pip install openpyxl, or save it as CSV"
 
 
 def is_workbook(path: Path) -> bool:

@@ -10,7 +10,7 @@ from importlib import metadata
 LOWEST_VERSION = "5.8"
 """The lower bound of the extras in pyproject.toml."""
 
-UPGRADE = 'pip install --upgrade "fedgen[hub]"'
+UPGRADE = f"pip install 'transformers>={LOWEST_VERSION}'"
 
 
 def installed_version() -> str | None:

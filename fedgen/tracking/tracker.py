@@ -45,7 +45,7 @@ class Tracker(Observer, ABC):
         """Raise SettingError if the package is not installed."""
         if find_spec(self.package) is None:
             raise SettingError(
-                f"tracking.observers: the package {self.package!r} is not installed; pip install 'fedgen[track]'"
+                f"tracking.observers: the package {self.package!r} is not installed; pip install {self.package}"
             )
 
     def start(self, plan: Plan) -> None:

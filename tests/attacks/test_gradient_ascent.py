@@ -116,7 +116,7 @@ def test_appended_columns_and_useless_gradients_get_the_honest_mean():
 
 @pytest.mark.transformers
 def test_the_attack_and_the_learned_weights_work_on_chat(tmp_path, run_in):
-    pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     experiment = finetuning(save_language_models(tmp_path), "llama", trained="lora").replace(
         data={"clients": 4, "validation": 0.3},
         federation={"cohort": 1.0},

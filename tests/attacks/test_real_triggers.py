@@ -123,7 +123,7 @@ FORMS = {
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     return save_language_models(tmp_path_factory.mktemp("triggers"))
 
 

@@ -33,7 +33,7 @@ class Page(HTMLParser):
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Built as `make docs` does."""
     for package in ("sphinx", "myst_parser", "furo"):
-        pytest.importorskip(package, reason="needs Sphinx: pip install 'fedgen[docs]'")
+        pytest.importorskip(package, reason="needs Sphinx: pip install '.[docs]'")
     folder = tmp_path_factory.mktemp("site")
     command = [sys.executable, "-m", "sphinx", "-qW", "--keep-going", "-c", "docs", "-d", str(folder / "doctrees")]
     done = subprocess.run([*command, ".", str(folder / "html")], cwd=ROOT, capture_output=True, text=True)

@@ -182,7 +182,7 @@ def test_a_workbook_has_the_limit_of_other_files(tmp_path: Path, monkeypatch: py
 def test_the_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = saved(tmp_path / "t.xlsx", t=[["a", "b"], [1, 2], [2, 3]])
     monkeypatch.setitem(sys.modules, "openpyxl", None)
-    with pytest.raises(SettingError, match=r'pip install "fedgen\[xlsx\]"'):
+    with pytest.raises(SettingError, match="pip install openpyxl"):
         read_table(path)
 
 

@@ -138,7 +138,7 @@ def test_an_encoder_that_does_not_fit_is_refused(encoder, fact):
 @pytest.mark.transformers
 @pytest.mark.parametrize("kind", ["CLIP", "Siglip"])
 def test_an_encoder_of_images_and_texts_takes_smaller_images(kind):
-    transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     tiny = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     vision = {**tiny, "image_size": 16, "patch_size": 4}
     config = getattr(transformers, f"{kind}Config")(text_config=tiny, vision_config=vision)

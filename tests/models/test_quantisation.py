@@ -21,8 +21,8 @@ from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
 from fedgen.server.exports.export_model import open_model
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
-pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[quantisation]" runs this test')
+pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs this test')
 
 import transformers  # noqa: E402
 from peft_models import NF4, load_base, load_with_lora, tiny_7b_example  # noqa: E402

@@ -13,7 +13,7 @@ from fedgen.federation.notes.collect import notes
 from fedgen.server.store.logs import read_events
 from fedgen.spsa.default_rate import TRANSFORMER_RATE
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 

@@ -32,7 +32,7 @@ def test_a_package_that_is_missing_is_named_before_the_run(
     name: str, tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fedgen.tracking.tracker.find_spec", lambda package: None)
-    with pytest.raises(SettingError, match=rf"the package '{PACKAGES[name]}' .* pip install 'fedgen\[track\]'"):
+    with pytest.raises(SettingError, match=rf"the package '{PACKAGES[name]}' .* pip install {PACKAGES[name]}"):
         run(tiny(tracking={"observers": [name]}), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
@@ -98,7 +98,7 @@ def tracked(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest
 
     def run_tracked(observer: str | dict[str, str]) -> Result:
         name = observer if isinstance(observer, str) else observer["name"]
-        pytest.importorskip(PACKAGES[name], reason=f"needs {PACKAGES[name]}: pip install 'fedgen[track]'")
+        pytest.importorskip(PACKAGES[name], reason=f"needs {PACKAGES[name]}: pip install '.[track]'")
         experiment = tiny(
             federation={"rounds": ROUNDS - 1},
             runtime={"backend": "serial", "checkpoint_every": 2},

@@ -81,7 +81,7 @@ def test_a_reference_ignores_the_text_of_a_docstring():
 
 
 def new_tokenizer(kind, words=("tap", "road")):
-    transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     import tokenizers
 
     vocabulary = {word: number for number, word in enumerate(["<pad>", "<unk>", *words])}

@@ -37,7 +37,7 @@ from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.privacy.dp_sgd import of_samples
 from fedgen.server.cli import main
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
 pytestmark = pytest.mark.transformers
 

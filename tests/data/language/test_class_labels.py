@@ -10,7 +10,7 @@ from fedgen.custom.records import LabelledRecords
 from fedgen.federation import Federation
 
 pytestmark = pytest.mark.transformers
-datasets = pytest.importorskip("datasets", reason='pip install "fedgen[hub]" runs this test')
+datasets = pytest.importorskip("datasets", reason='pip install ".[hub]" runs this test')
 
 TEXTS = [f"w{n % 12} w{n // 12}" for n in range(20)]
 NUMBERS = [int(n % 3 == 0) for n in range(20)]

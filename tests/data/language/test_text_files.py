@@ -41,7 +41,7 @@ TESTS = {name: records(2 + place, 48 + 12 * place) for place, name in enumerate(
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
-    pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     return save_language_models(tmp_path_factory.mktemp("models"))
 
 

@@ -10,7 +10,7 @@ from fedgen import Experiment
 from fedgen.federation import Federation
 
 pytestmark = pytest.mark.transformers
-datasets = pytest.importorskip("datasets", reason='pip install "fedgen[hub]" runs this test')
+datasets = pytest.importorskip("datasets", reason='pip install ".[hub]" runs this test')
 
 LABELS = [0, -1, 2, 2] * 5
 

@@ -19,7 +19,7 @@ from fedgen.files.table import read_columns
 from fedgen.models.builtin import minilm
 from fedgen.models.builtin.text_encoder import MiniLmEncoder
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[text]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[text]" runs this test')
 
 pytestmark = pytest.mark.transformers
 

@@ -14,8 +14,8 @@ from language_models import CHAT, TEMPLATE, VOCABULARY, conversations, finetunin
 import fedgen
 from fedgen.server.run.trained.trained_model import trained_model
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
-peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 

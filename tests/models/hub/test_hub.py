@@ -19,7 +19,7 @@ from fedgen.federation import Federation
 from fedgen.models.hub.task_modules import Outputs
 from fedgen.models.trained_subsets import reinitialised_parameters
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
 pytestmark = pytest.mark.transformers
 

@@ -14,8 +14,8 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
-pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[quantisation]" runs this test')
+pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs this test')
 
 import transformers  # noqa: E402
 from peft_models import TOKENS, compute_loss, load_base, load_with_lora, with_own_loss  # noqa: E402

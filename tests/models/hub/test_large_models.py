@@ -42,7 +42,7 @@ from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.run.trained.trained_model import trained_model
 from fedgen.server.store.checkpoint import load_newest
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
 pytestmark = pytest.mark.transformers
 

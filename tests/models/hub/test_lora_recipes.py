@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy, logsigmoid
 import fedgen
 from fedgen.federation import Federation
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 

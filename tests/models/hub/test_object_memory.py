@@ -27,7 +27,7 @@ from fedgen.server.run.memory_report import plan_lines
 from fedgen.server.store.pickled_objects import dumps
 from fedgen.server.study.execution.cluster_capacity import _bytes_of_run
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 peft = pytest.importorskip("peft")
 
 pytestmark = pytest.mark.transformers

@@ -22,7 +22,7 @@ from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.hub.pretrained import auto_class_of
 from fedgen.models.lora import Lora
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 

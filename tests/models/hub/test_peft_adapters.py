@@ -22,7 +22,7 @@ from fedgen.server.cli import main
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.run.trained.trained_model import trained_model
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 peft = pytest.importorskip("peft", reason="make extratest runs this test")
 
 pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore::UserWarning:peft")]

@@ -16,7 +16,7 @@ from fedgen.models.hub.prompt import CERTAINTY, Prompted
 from fedgen.models.hub.prompt_trial import PROMPT_FINDINGS, PromptFindings, find_once, make_for_device
 from fedgen.server.exports.export_model import export_model
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
 pytestmark = pytest.mark.transformers
 

@@ -16,7 +16,7 @@ from fedgen.federation.defaults import shift_units
 from fedgen.models.shift_calibration import calibrate_units
 from fedgen.models.shifts import Shifts, shifted_layers
 
-peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 from peft_models import load_base  # noqa: E402
@@ -93,7 +93,7 @@ def test_a_run_learns_and_is_replayed_resumed_and_exported_with_its_stored_units
     folder, name, data, model, tmp_path, monkeypatch
 ):
     if "quantisation" in model:
-        pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
+        pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs this test')
     rounds = 30 if data is TEXTS else 6  # classifiers learn more slowly
     experiment = build(folder, name, data, **model).replace(federation={"rounds": rounds, "evaluate_every": rounds})
     result = fedgen.run(experiment, tmp_path / "run")
@@ -164,7 +164,7 @@ def test_the_head_of_a_classifier_object_is_trained_as_it_may_be_new(folder, tmp
 
 
 def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
-    pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
+    pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs this test')
     result = fedgen.run(build(folder, load_base(folder / "llama", "4-bit")), tmp_path / "run")
     assert result.metrics["loss"] < result.initial_metrics["loss"]
     adapter = fedgen.export(result.folder, tmp_path / "adapter", adapter=True)

@@ -11,7 +11,7 @@ from released_code import call, extract_code
 
 from fedgen import Experiment, replay, run
 
-pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
+pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers
 

@@ -49,7 +49,7 @@ def marks_of(purpose: str) -> list[pytest.MarkDecorator]:
     missing = find_spec("transformers") is None
     needs_hub = [
         pytest.mark.transformers,
-        pytest.mark.skipif(missing, reason='pip install "fedgen[hub]" runs this test'),
+        pytest.mark.skipif(missing, reason='pip install ".[hub]" runs this test'),
     ]
     return [*([pytest.mark.slow] if purpose in SLOW else []), *(needs_hub if purpose in PRETRAINED else [])]
 

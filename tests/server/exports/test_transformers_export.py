@@ -17,7 +17,7 @@ from saved_models import save_models
 import fedgen
 from fedgen.server.exports.standalone import ExportedModel
 
-transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
 pytestmark = pytest.mark.transformers
 
@@ -139,12 +139,12 @@ def timm_folder(folder):
 @pytest.mark.skipif(find_spec("timm") is not None, reason="timm is installed")
 def test_a_timm_model_without_timm_names_the_extra(timm_folder, train):
     save_file({}, timm_folder / "model.safetensors")
-    with pytest.raises(fedgen.SettingError, match=r'pip install "fedgen\[timm\]"'):
+    with pytest.raises(fedgen.SettingError, match=r"pip install '\.\[timm\]'"):
         train("digits", "timm")
 
 
 def test_timm_and_transformers_open_an_exported_timm_model(folder, timm_folder, train):
-    timm = pytest.importorskip("timm", reason='pip install "fedgen[timm]" runs this test')
+    timm = pytest.importorskip("timm", reason='pip install ".[timm]" runs this test')
     save_file(timm.create_model("resnet10t").state_dict(), timm_folder / "model.safetensors")
     result, exported = train({"name": "images", "path": "images"}, "timm")
     files = sorted(map(str, folder.glob("images/*/*.png")))

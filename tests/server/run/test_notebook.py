@@ -225,7 +225,7 @@ def executed(notebook: Any, folder: Path) -> Any:
 @pytest.mark.notebook
 @pytest.mark.filterwarnings("ignore")
 def test_the_example_leads_from_arrays_to_a_figure(tmp_path: Path) -> None:
-    nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install 'fedgen[notebook]'")
+    nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install '.[notebook]'")
     cells = executed(nbformat.read(EXAMPLE, 4), tmp_path).cells
     outputs = [output for cell in cells for output in cell.get("outputs", [])]
     outputs = [output for output in outputs if "TqdmWarning" not in output.get("text", "")]  # torch imports tqdm
@@ -298,7 +298,7 @@ for seed in range(3):
 @pytest.mark.notebook
 @pytest.mark.filterwarnings("ignore")
 def test_a_notebook_defines_custom_components_and_can_be_interrupted(tmp_path: Path) -> None:
-    nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install 'fedgen[notebook]'")
+    nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install '.[notebook]'")
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell.strip()) for cell in CELLS])
     cells = executed(notebook, tmp_path).cells
     printed = [output.text for output in cells[2].outputs if output.output_type == "stream" and output.name == "stdout"]
