@@ -15,13 +15,13 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from fedgen.files.tensor_reading import read_tensors
 from fedgen import registry
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.scaling import single
 from fedgen.errors import SettingError, suggest
 from fedgen.files.atomic import Unwritable, atomic_path, is_read_only
 from fedgen.files.folders import RECEIVED
+from fedgen.files.tensor_reading import read_tensors
 from fedgen.parameters import Array, Tensors
 
 Arrays = dict[str, Array]

@@ -11,10 +11,10 @@ from unittest.mock import DEFAULT, Mock, patch
 import pytest
 
 from fedgen.data.archive import read_weights
-from fedgen.files import tensor_reading
 from fedgen.data.hub_datasets import dataset_revision
 from fedgen.data.hub_models import _local_model
 from fedgen.data.vision.image_decoding import open_image, size_of
+from fedgen.files import tensor_reading
 from fedgen.files.atomic import Unwritable, sync, write_text
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.folders import expand_pattern, files_below
@@ -64,7 +64,10 @@ def test_weights_without_permission_are_neither_damaged_nor_missing(tiny, run_in
             raise failure(errno.EACCES)
         return open_file(path, *arguments, **keywords)
 
-    with patch.object(tensor_reading, "safe_open", side_effect=FileNotFoundError), patch.object(Path, "open", open_others):
+    with (
+        patch.object(tensor_reading, "safe_open", side_effect=FileNotFoundError),
+        patch.object(Path, "open", open_others),
+    ):
         for read in (lambda: result.model(best=True), lambda: read_weights(str(result.folder))):
             with pytest.raises(Unavailable, match="let this user read it"):
                 read()

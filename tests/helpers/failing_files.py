@@ -12,7 +12,6 @@ from unittest.mock import patch
 
 from fedgen.files import tensor_reading
 from fedgen.files.shared import outages
-from fedgen.server.store import checkpoint
 
 ON_PATHS = ("stat", "listdir", "scandir", "open", "replace", "rename", "unlink", "mkdir", "rmdir", "truncate", "utime")
 ON_FILES = ("read", "readinto", "readlines", "write", "writelines", "truncate", "close")

@@ -42,6 +42,8 @@ def test_a_missing_extra_is_reported_as_that(monkeypatch, fetch, missing):
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     for name in missing:
         monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(SettingError, match=r"^pretrained models and data sets need .*pip install '\.\[hub\]'") as caught:
+    with pytest.raises(
+        SettingError, match=r"^pretrained models and data sets need .*pip install '\.\[hub\]'"
+    ) as caught:
         fetch("lab/absent", None)
     assert "cannot be reached" not in str(caught.value)

@@ -15,7 +15,6 @@ from typing import Any
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from fedgen.files.tensor_reading import read_tensor_file
 from fedgen.basics.context_variables import set_within
 from fedgen.custom import objects
 from fedgen.custom.analysis.fingerprint import fingerprint
@@ -25,6 +24,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.model.module_factory import ON_BUILT, build_with_seed
 from fedgen.files.keys import get
+from fedgen.files.tensor_reading import read_tensor_file
 from fedgen.machine.process import prepare_process, restoring_torch_settings
 from fedgen.machine.random_generator import own_global_generators
 from fedgen.server.store import checkpoint, file_names

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from torch import Tensor, nn
 
-from fedgen.files.tensor_reading import read_tensors
 from fedgen import registry
 from fedgen.custom import objects
 from fedgen.custom.module_copy import snapshot
@@ -18,6 +17,7 @@ from fedgen.data.embedded.embeddings import EncodedInputReader
 from fedgen.data.language.texts import Embedded
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
+from fedgen.files.tensor_reading import read_tensors
 from fedgen.models.hub.task_modules import inner_model, without_wrapper
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.run.trained.trained_model import trained_model

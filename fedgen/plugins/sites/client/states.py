@@ -18,7 +18,6 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-from fedgen.files.tensor_reading import read_tensors
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import ExchangeInputs
@@ -26,6 +25,7 @@ from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.files.atomic import atomic_path
 from fedgen.files.shared.outages import exists, list_folder
+from fedgen.files.tensor_reading import read_tensors
 from fedgen.files.toml_json import read_json
 from fedgen.parameters import Tensors, canonical
 from fedgen.plugins.sites.client.keys import public_keys_of
