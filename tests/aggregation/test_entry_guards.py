@@ -31,10 +31,23 @@ def test_f_invalid_rows_are_left_out(rule):
         torch.testing.assert_close(result.aggregate, expected)
 
 
-def test_a_rule_that_only_averages_for_want_of_f_warns():
-    with pytest.warns(UserWarning, match="without f"):
-        result = aggregate(random_rows(), "trimmed_mean")
-    assert torch.equal(result.aggregate, aggregate(random_rows(), "trimmed_mean", f=0).aggregate)
+def trimmed(updates, n_byz):
+    return updates.sort(0).values[n_byz : len(updates) - n_byz].mean(0)
+
+
+@pytest.mark.parametrize(("rule", "wrappers"), [("trimmed_mean", []), ("median", ["nnm"]), (trimmed, [])])
+def test_a_rule_that_only_averages_for_want_of_f_is_refused(rule, wrappers):
+    with pytest.raises(ValueError, match="needs f"):
+        aggregate(random_rows(), rule, wrappers=wrappers)
+    torch.testing.assert_close(aggregate(random_rows(), rule, f=0, wrappers=wrappers).aggregate, random_rows().mean(0))
+
+
+def test_a_function_keeps_its_defaults_of_f_and_the_model():
+    def rule(updates, n_byz=2, model=None):
+        assert model is None
+        return trimmed(updates, n_byz)
+
+    assert torch.equal(aggregate(random_rows(), rule).aggregate, trimmed(random_rows(), 2))
 
 
 def test_the_limit_follows_the_scale_of_the_updates():

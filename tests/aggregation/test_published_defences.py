@@ -173,8 +173,8 @@ def test_aggregate_takes_the_global_model_in_the_form_of_an_update(name):
     ids=["flame", "alignins", "fldetector", "function"],
 )
 @pytest.mark.parametrize("wrappers", [[], ["nnm"]], ids=["alone", "wrapped"])
-def test_a_rule_that_needs_the_global_model_warns_without_it(rule, wrappers):
-    with pytest.warns(UserWarning, match="^the rule needs .* pass it as model"):
+def test_a_rule_that_needs_the_global_model_refuses_without_it(rule, wrappers):
+    with pytest.raises(ValueError, match=r"^the rule needs .* pass it as model"):
         fedgen.aggregate(np.eye(5), rule, f=1, wrappers=wrappers)
     with warnings.catch_warnings(action="error"):
         fedgen.aggregate(np.eye(5), "flame", compare="updates", f=0, wrappers=wrappers)

@@ -34,6 +34,8 @@ def test_start_gives_the_aggregate_of_the_differences_and_its_absence_is_noticed
     change = fedgen.aggregate(differences, rule, f=2, model=start, root=differences[-1] if root else None).aggregate
     torch.testing.assert_close(found, {name: start[name] + change[name] for name in start})
 
+    if rule in ("alignins", "flame", "fldetector"):  # which refuse
+        return
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         without = fedgen.aggregate(states, rule, f=2, root=states[-1] if root else None).aggregate
@@ -80,13 +82,11 @@ def test_a_custom_rule_warns_about_whole_models_and_is_called_once(form, wrapper
     rules = {"function": clipped, "function of the model": lambda updates, model=None: clipped(updates)}
     aggregate = partial(fedgen.aggregate, rule=rules.get(form, Clipped()), f=2, wrappers=wrappers)
     start, _, states = models()
-    with pytest.warns(UserWarning, match="start|needs the global model") as caught:
+    with pytest.warns(UserWarning, match="start"):
         aggregate(states)
-    assert any("start" in str(warning.message) for warning in caught)
     assert len(calls) == 1
     with warnings.catch_warnings(action="error"):
         aggregate(states, start=start)
-        warnings.filterwarnings("ignore", ".* needs the global model")
         aggregate(states, start=0)
         aggregate(torch.randn(11, 100))
 
@@ -98,12 +98,12 @@ def test_modules_count_as_their_state_dicts():
     torch.testing.assert_close(found, fedgen.aggregate(states[1:], "flag", start=states[0]).aggregate)
 
 
-def test_variance_correction_restores_the_variance_with_start_and_warns_without():
+def test_variance_correction_restores_the_variance_with_start_and_refuses_without():
     torch.manual_seed(0)
     start, *states = (nn.Linear(64, 64).state_dict() for _ in range(8))
     merged = fedgen.aggregate(states, "mean", wrappers=["variance_correction"], start=start).aggregate
     assert merged["weight"].var() / start["weight"].var() == pytest.approx(1, abs=0.1)
-    with pytest.warns(UserWarning, match="model"):
+    with pytest.raises(ValueError, match="model"):
         fedgen.aggregate(states, "mean", wrappers=["variance_correction"])
 
 

@@ -470,7 +470,7 @@ def test_a_model_that_fails_only_in_training_passes_the_checks(
 
 def test_a_function_with_a_wrong_result_gets_a_readable_error() -> None:
     with pytest.raises(FedgenError, match=r"rule '<lambda>' must return \[12\] numbers"):
-        aggregate(MATRIX, lambda updates, f: updates)
+        aggregate(MATRIX, lambda updates: updates)
 
 
 class Plain:

@@ -16,8 +16,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Limits, decide
-from fedgen.aggregation.aggregate import rule_of
-from fedgen.aggregation.rule_traits import is_mean_without_f
+from fedgen.aggregation.aggregate import default_f, rule_of
 from fedgen.contracts import Context
 from fedgen.parameters import Array, Tensors
 from fedgen.plugins.flower.messages import WEIGHTS, metrics_of, to_legacy
@@ -123,7 +122,7 @@ class RuleStrategy(FedAvg):
 
     Args:
         rule, parameters, wrappers: See `fedgen.aggregate`.
-        f: The number of Byzantine replies per round that the rule must tolerate.
+        f: The number of Byzantine replies per round that the rule must tolerate, by default as in `fedgen.aggregate`.
         weights: "equal", or "samples" to weight replies and metrics by the metric `weighted_by_key`.
         norm_limit: The largest L2 norm of an admitted difference.
         root: Trains the arrays on the server's data, for rules such as FLTrust.
@@ -137,7 +136,7 @@ class RuleStrategy(FedAvg):
         self,
         rule: Any = "mean",
         *,
-        f: int = 0,
+        f: int | None = None,
         wrappers: Sequence[str | Mapping[str, object]] = (),
         parameters: Mapping[str, object] | None = None,
         weights: str = "equal",
@@ -151,12 +150,10 @@ class RuleStrategy(FedAvg):
         self.own_evaluate_metrics: Summary | None = fedavg.get("evaluate_metrics_aggr_fn")
         if weights not in ("equal", "samples"):
             raise ValueError(f"weights must be 'equal' or 'samples', got {weights!r}")
-        if f < 0:
+        if f is not None and f < 0:
             raise ValueError(f"f is the number of Byzantine replies per round, at least 0; got {f}")
         self.rule = rule_of(rule, wrappers, parameters or {})
-        self.f = f
-        if not f and is_mean_without_f(self.rule):
-            log(WARNING, "With f = 0, this rule is the plain mean; pass the number of attackers in a round as f")
+        self.f = default_f(self.rule) if f is None else f
         self.root = root
         if root is None and self.rule.root_samples:
             raise ValueError(f"rule {rule!r} needs the server's own update: give root, which trains the arrays")
