@@ -178,7 +178,7 @@ def sample(
         labels: One label for all samples, or one for each: a class name, or a class number if no class is named by a
             number. "balanced" cycles through the classes. The default, "like-data", follows the label distribution of
             the training data. An unconditional generator takes only the default, and its labels mean nothing.
-        seed: The random seed.
+        seed: The random seed. Each call loads the generator anew, so new samples need another seed.
         own_code: Allow importing, and so executing, a module that an exported model card names.
         best: Use the round with the best validation metric instead of the last one.
         where: Conditions that every row of a table must satisfy: "age >= 40", several such texts, or {"sex": "Female"}.

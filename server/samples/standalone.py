@@ -23,12 +23,28 @@ def load(folder: str | Path = Path(__file__).parent) -> Generator:
     return Generator(Path(folder))
 
 
+class DrawSeeds:
+    """The seeds of a generator's draws. Those without one get 0 first, and then others."""
+
+    STEP = 0x9E3779B1  # odd, so that no seed repeats, and large, so that they stay away from a user's seeds
+
+    def __init__(self) -> None:
+        self.unseeded_draws = 0
+
+    def resolve(self, seed: int | None) -> int:
+        if seed is None:
+            seed = self.unseeded_draws * self.STEP % 2**32
+            self.unseeded_draws += 1
+        return seed
+
+
 class Generator:
     """An exported generator. The label of a sample is an index into `classes`."""
 
     def __init__(self, folder: Path) -> None:
         self.card: dict[str, Any] = json.loads((folder / "card.json").read_text("utf-8"))
         self.classes: list[str] = self.card["classes"]
+        self.seeds = DrawSeeds()
         named = {part: self.card["programs"][part] for part in ("generator", "jury", "vary")}
         try:
             self.programs = {part: torch.export.load(folder / name).module() for part, name in named.items() if name}
@@ -36,11 +52,14 @@ class Generator:
             needed = f"torch {self.card['programs'].get('torch', 'of its time')}, and this is {torch.__version__}"
             raise RuntimeError(f"the programs in {folder} need {needed}: {error}") from error
 
-    def sample(self, n: int, labels: str | Sequence[str] | None = None, seed: int = 0) -> tuple[Tensor, Tensor]:
-        """Draw (x[n, ...] in the units of the data, labels y[n]), the same for the same seed.
+    def sample(
+        self, n: int, labels: str | Sequence[str] | None = None, seed: int | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Draw (x[n, ...] in the units of the data, labels y[n]): the same for the same seed, and new ones without.
 
         `labels` is a class name for all samples or for each, "balanced", or None for the training data's frequencies.
         """
+        seed = self.seeds.resolve(seed)
         y = self.labels(n, labels, seed)
         return self.draw(y, seed), y
 
@@ -60,8 +79,9 @@ class Generator:
             raise ValueError(f"there is no class {unknown[0]!r}; the generator knows {', '.join(self.classes)}")
         return torch.tensor([self.classes.index(name) for name in names])
 
-    def draw(self, y: Tensor, seed: int = 0) -> Tensor:
+    def draw(self, y: Tensor, seed: int | None = None) -> Tensor:
         """x[n, ...] with the labels y[n]."""
+        seed = self.seeds.resolve(seed)
         random = torch.Generator().manual_seed(seed)
         labels = self.candidates(y) if "jury" in self.programs else y
         noise = torch.randn(len(labels), self.card["latent"], generator=random)
