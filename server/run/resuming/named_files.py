@@ -24,6 +24,7 @@ from fedgen.server.pools.project.files import FEW_FILES, NO_PROJECT, entries_of
 from fedgen.server.pools.project.layout import is_general_folder
 from fedgen.server.pools.project.mentions import Mentions
 from fedgen.server.store.file_names import MODEL, STUDY
+from fedgen.server.store.named_inputs import TENSOR_FILES
 
 LOG = re.compile(r"(^|[\W_])(logs?(\.(txt|csv|tsv|jsonl?))?|out|err)$|\.log\.\d+$", re.IGNORECASE)
 """The names of logs, which the script may also write before and after its runs."""
@@ -31,9 +32,6 @@ LOG = re.compile(r"(^|[\W_])(logs?(\.(txt|csv|tsv|jsonl?))?|out|err)$|\.log\.\d+
 OUTPUT_FOLDER = re.compile(r"(fig(ure)?|log|out(put)?|plot|result|run)s?([\W_].*)?|wandb|mlruns", re.IGNORECASE)
 
 EDITED_BY_HAND = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")
-
-TENSOR_FILES = (".ckpt", ".npy", ".npz", ".pt", ".pth", ".safetensors")
-"""These are no credentials, even with names such as "prompt_keys.pt" or "token_weights.npy"."""
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,9 @@ from fedgen.custom.analysis.reachable_code import Reach
 
 WRITING_MODE = re.compile(r"[wax][bt]?")
 
+TENSOR_WRITERS = {"save_file": 1, "savez": 0, "savez_compressed": 0, "to_parquet": 0, "write_table": 1}
+"""Functions of safetensors, NumPy, pandas and pyarrow that write a file, with the position of its path."""
+
 
 def names_only_written(code: Sequence[ast.AST], reach: Reach) -> set[str]:
     """Return the file names that some code uses only to open a file for writing, as literals or through variables.
@@ -39,9 +42,15 @@ def names_only_written(code: Sequence[ast.AST], reach: Reach) -> set[str]:
 
 
 def _written_path(node: ast.AST) -> ast.expr | None:
-    """Return the path of a call such as `open(path, "a")`, `path.open(mode="w")` or `path.write_text(text)`."""
+    """Return the path of a call such as `open(path, "a")`, `path.write_text(text)` or `torch.save(x, path)`."""
     match node:
         case ast.Call(func=ast.Attribute(value=path, attr="write_text" | "write_bytes")):
+            return path
+        case ast.Call(func=ast.Attribute(value=ast.Name(id="torch"), attr="save"), args=[_, path, *_]):
+            return path
+        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name), args=given) if name in TENSOR_WRITERS:
+            return next(iter(given[TENSOR_WRITERS[name] :]), None)
+        case ast.Call(func=ast.Attribute(value=ast.Name(id="np" | "numpy"), attr="save"), args=[path, *_]):
             return path
         case ast.Call(func=ast.Name(id="open") | ast.Attribute(attr="open") as function):
             arguments = [*node.args[:2], *(keyword.value for keyword in node.keywords if keyword.arg == "mode")]

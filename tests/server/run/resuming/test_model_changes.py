@@ -17,9 +17,9 @@ import os, torch
 from safetensors.torch import load_file
 
 def network():
-    os.path.exists("results.parquet")
+    os.path.exists("results.csv")
     module = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 4), torch.nn.Linear(4, 10))
-    module[1].requires_grad_(False).load_state_dict(load_file("body.safetensors"))
+    module[1].requires_grad_(False).load_state_dict(load_file("body.weights"))
     {more}
     return module
 """
@@ -43,8 +43,8 @@ def start(tmp_path, monkeypatch):
     """start(scale, results) writes the two named files, and returns the experiment of a script that names them."""
 
     def start(scale, results="a", more=""):
-        save_file({"weight": scale * torch.eye(4, 64), "bias": torch.zeros(4)}, tmp_path / "body.safetensors")
-        (tmp_path / "results.parquet").write_text(results)
+        save_file({"weight": scale * torch.eye(4, 64), "bias": torch.zeros(4)}, tmp_path / "body.weights")
+        (tmp_path / "results.csv").write_text(results)
         script = ModuleType("__main__")
         script.__file__ = str(tmp_path / "main.py")
         (tmp_path / "main.py").write_text(SCRIPT.format(more=more))
@@ -67,8 +67,8 @@ def test_a_study_repeats_its_runs_for_other_frozen_weights_but_not_for_another_f
     study(start(1))
     kept = study(start(1, results="b"), rerun_changed=True)
     assert count_superseded(tmp_path) == 0
-    assert "results.parquet" in kept.index.warnings[-1]
-    with pytest.raises(SettingError, match=r"body\.safetensors"):
+    assert "results.csv" in kept.index.warnings[-1]
+    with pytest.raises(SettingError, match=r"body\.weights"):
         study(start(2))
     study(start(2), rerun_changed=True)
     assert count_superseded(tmp_path) == 2
@@ -79,7 +79,7 @@ def test_accepted_weights_stay_accepted_until_they_change_again(start, tmp_path)
     study(start(2), accept_code=True)
     study(start(2))
     study(start(2, results="b"))
-    with pytest.raises(SettingError, match=r"body\.safetensors"):
+    with pytest.raises(SettingError, match=r"body\.weights"):
         study(start(3))
 
 
@@ -99,12 +99,12 @@ def test_a_function_whose_calls_disagree_keeps_its_runs_with_a_warning(start, tm
     study(start(1, more=unseeded))
     kept = study(start(2, more=unseeded), rerun_changed=True)
     assert count_superseded(tmp_path) == 0
-    assert "body.safetensors" in kept.index.warnings[-1]
+    assert "body.weights" in kept.index.warnings[-1]
 
 
 def test_a_run_resumes_with_other_weights_only_if_they_are_accepted(start):
     run(start(1), "run", progress=False)
-    with pytest.raises(SettingError, match=r"body\.safetensors"):
+    with pytest.raises(SettingError, match=r"body\.weights"):
         resume("run", experiment=start(2), rounds=2, progress=False)
     resume("run", experiment=start(2), rounds=2, accept_code=True, progress=False)
     assert resume("run", experiment=start(2, results="b"), rounds=3, progress=False).rounds == 3

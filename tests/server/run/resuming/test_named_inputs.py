@@ -83,6 +83,8 @@ READ = {
     "partial": ("rule = functools.partial(lambda updates, name: reader(name), name='pre.pt')", "pre.pt"),
     "pattern": (f"{RULE}reader(f'prior_{{len(updates)}}.npy')", "prior_6.npy"),
     "tensors named like a credential": (f"{RULE}reader('prompt_keys.pt')", "prompt_keys.pt"),
+    "parquet": (f"{RULE}reader('token_counts.parquet')", "token_counts.parquet"),
+    "saved and loaded": (f"{RULE}torch.save(updates, 'pre.pt'), reader('pre.pt')", "pre.pt"),
     "written and read": (f"{RULE}open('a.txt', 'w'), reader('a.txt')", "a.txt"),
     "written and read variable": (f"FILE = Path('a.txt')\n{RULE}FILE.open('w'), reader(FILE)", "a.txt"),
     "written, and read by another name": (f"A, B = 'a.txt', ['a.txt']\n{RULE}open(A, 'w'), reader(B[0])", "a.txt"),
@@ -121,6 +123,9 @@ UNREAD = {
     "neighbour": (f"{RULE}reader(os.path.join('weights', 'pre.pt'))", "weights/other.pt"),
     "log": (f"{RULE}open('train.log', 'a')", "train.log"),
     "appended": (f"def note(text):\n    open('progress.txt', 'a').close()\nnote(0)\n{RULE}note(1)", "progress.txt"),
+    "saved by torch": (f"{RULE}torch.save(updates, 'best.pt')", "best.pt"),
+    "saved by safetensors": (f"{RULE}save_file(updates, 'best.safetensors')", "best.safetensors"),
+    "saved by NumPy": (f"{RULE}np.save('best.npy', updates)", "best.npy"),
     "written variable": (f"FILE = 'progress.txt'\n{RULE}open(FILE, mode='wb')", "progress.txt"),
     "written path": (f"FILE = Path('progress.txt')\n{RULE}FILE.write_text('')", "progress.txt"),
     "written option": (f"args = argparse.Namespace(trace='a.csv')\n{RULE}open(args.trace, 'a')", "a.csv"),
@@ -135,8 +140,9 @@ def test_a_change_of_what_the_code_reads_is_found(start, case):
     source, file = READ[case]
     changes = changes_by_edit(start, source, file)
     is_code = file.endswith(".py")
-    assert [name for name in (changes.files if is_code else changes.guesses) if name.endswith(file.removeprefix(".."))]
-    assert bool(changes.changed) == is_code
+    counts = is_code or file.endswith(("pre.pt", "keys.pt", ".parquet"))  # tensor files that are named in full
+    assert [name for name in (changes.files if counts else changes.guesses) if name.endswith(file.removeprefix(".."))]
+    assert bool(changes.changed) == counts
     assert not changes.unknown
 
 
@@ -151,7 +157,8 @@ def test_configuration_files_and_imports_name_further_files(start, file, is_read
     helpers = "def read():\n    return parse('a.yaml')['init']"
     others = {"helpers.py": helpers, "a.yaml": "init: pre.pt\ntable: table.csv"}
     source = "def rule(updates):\n    import helpers\n    return helpers.read()"
-    assert changes_by_edit(start, source, file, others).guesses == ({file} if is_read else set())
+    changes = changes_by_edit(start, source, file, others)
+    assert changes.guesses | changes.files == ({file} if is_read else set())
 
 
 @pytest.mark.parametrize(
@@ -183,7 +190,7 @@ def test_a_crowded_folder_is_named_and_hides_no_other_file(start, monkeypatch):
         monkeypatch.setattr(f"fedgen.server.run.resuming.{module}.FEW_FILES", 1)
     others = {f"many/{number}.pt": "1" for number in range(3)}
     changes = changes_by_edit(start, f"{RULE}os.listdir('many'), reader('pre.pt')", "pre.pt", others)
-    assert (changes.guesses, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
+    assert (changes.files, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
 
 
 @pytest.mark.parametrize("file", ["api_key.txt", "token_weights.txt", "params.env", "secrets/a.json", "a/token.txt"])
