@@ -142,6 +142,8 @@ def _read(folder: Path, study: Index | None) -> Run:
     config = stored.config
     if dataset := get(config, "data.dataset"):
         config = put(config, "data.dataset", dataset_as_begun(stored, dataset))
+    if stretched_from := stored.stretched_from:  # it differs from a run that was planned for all its rounds
+        config = put(config, "federation.earlier_rounds", stretched_from)
     if study is not None:  # the study may have relabelled the run since it began, or have read its data elsewhere
         name = folder.resolve().name
         config = put(config, LABEL, label_in_study(study, name, get(config, LABEL)))

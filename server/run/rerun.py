@@ -17,6 +17,7 @@ from fedgen.server.run.resuming.code_changes import compare_samples
 from fedgen.server.run.resuming.given_objects import changes_in, substitutes_for
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, finished_error
 from fedgen.server.run.resuming.run_record import Recorded
+from fedgen.server.run.resuming.stretched_schedules import describe_stretched_schedule
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
@@ -42,6 +43,12 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
         raise SettingError(
             f"{folder} has a run with federation.rounds = {stored_rounds}, and the experiment has {rounds}; ask for at "
             "least as many, or name another folder"
+        )
+    if rounds > stored_rounds and (reason := describe_stretched_schedule(recorded.experiment(changes), stored_rounds)):
+        raise SettingError(
+            f"{folder} has a run with federation.rounds = {stored_rounds}, and {reason}, so continuing it would not "
+            f"give a run of {rounds} rounds; name another folder, or stretch the rest of the schedule with "
+            f"fedgen.resume({str(folder)!r}, experiment=experiment)"
         )
     if not run.has_finished or rounds > stored_rounds or "privacy.epsilon_budget" in changes:
         return None

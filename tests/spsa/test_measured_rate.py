@@ -286,7 +286,7 @@ def test_a_run_that_gets_more_rounds_replays_its_earlier_cosine(build, mode, lr,
     first = fedgen.run(experiment, tmp_path / "run")
     second = fedgen.resume(first.folder, rounds=6)
     longest = experiment.replace(federation={"rounds": 8})
-    third = fedgen.run(longest, first.folder, resume=True)
+    third = fedgen.resume(first.folder, experiment=longest)
     assert len({first.sha256, second.sha256, third.sha256}) == 3
     assert fedgen.replay(first.folder).sha256 == third.sha256
     assert fedgen.run(longest, first.folder, resume=True).sha256 == third.sha256

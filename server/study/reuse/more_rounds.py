@@ -7,7 +7,7 @@ again, so such a study is refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,19 +16,17 @@ from fedgen.custom.analysis.bytecode import walk_code
 from fedgen.custom.analysis.reachable_code import find_reach
 from fedgen.errors import SettingError
 from fedgen.federation.defaults.byzantine_bound import EXAMINED_ROUNDS
-from fedgen.files.keys import paths
 from fedgen.network.topology.round_graphs import MAX_SAMPLED_GRAPHS, network_of
 from fedgen.server.formatting import format_count
 from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.run.resuming.code_changes import CustomCode, import_all
+from fedgen.server.run.resuming.stretched_schedules import describe_stretched_schedule
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, read_rounds, with_rounds
-from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.predicates import derives_f
-from fedgen.training.schedules import is_stretched
 
 
 def restart_if_needed(folder: Path, runs: Sequence[PlannedRun]) -> tuple[list[PlannedRun], list[str]]:
@@ -150,11 +148,8 @@ def _dependencies_on_length(experiment: Experiment, earlier_rounds: int) -> Iter
         yield "a Flower app cannot be resumed"
     if experiment.privacy.epsilon is not None:
         yield "the noise of privacy.epsilon is calibrated to the number of rounds"
-    for key, schedule in paths(experiment.model_dump(), is_value=lambda key, _: key.endswith("schedule")):
-        if key.endswith("schedule") and isinstance(schedule, str | Mapping):
-            choice = Choice.model_validate(schedule)
-            if is_stretched(choice, earlier_rounds, experiment.federation.rounds):
-                yield f"{key} {choice.name!r} spans the whole run"
+    if reason := describe_stretched_schedule(experiment, earlier_rounds):
+        yield reason
     training = experiment.training
     measures_lr = training.optimizer.params.get("lr") == "auto" and training.method.params.get("measure_lr")
     if measures_lr and not experiment.cross_silo:
