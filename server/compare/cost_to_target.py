@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedgen.errors import SettingError
-from fedgen.server.compare.runs import Run
+from fedgen.server.compare.runs import Run, averaged_runs
 from fedgen.server.compare.table import Row, RunTable, estimate
 from fedgen.server.store.costs import COSTS, check_costs, target_words
 
@@ -37,7 +37,7 @@ def with_cost_columns(table: RunTable, against: Sequence[str] = (), target: floa
 
     def extend_row(row: Row) -> Row:
         runs = tuple(map(add_costs, row.runs))
-        usable = [run for run in runs if run.is_usable]
+        usable = averaged_runs(runs)
         estimates = {
             name: estimate([run.metrics[name] for run in usable], table.spread)
             for name in columns.values()

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.server.compare.plots.scales import MAX_TEXT_LENGTH, Scale
+from fedgen.server.compare.runs import averaged_runs
 from fedgen.server.compare.table import Row
 from fedgen.server.compare.table_notes import states_in
 from fedgen.server.drawing.canvas import Canvas, TextLine, breadth
@@ -61,7 +62,8 @@ def build_heat_map(
         if metric in row.estimates:
             values[place] = factor * row.estimates[metric].mean
         else:
-            words[place] = "no value" if any(run.is_usable for run in row.runs) else states_in(row.runs)
+            unusable = [run for run in row.runs if not run.is_usable]
+            words[place] = "no value" if averaged_runs(row.runs) else states_in(unusable)
     worst_at = len(columns)
     if len(columns) > 1:
         worst = (np.fmax if lower_is_better else np.fmin).reduce(values, axis=1)

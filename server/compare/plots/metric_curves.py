@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.server.compare.labels import named_value
-from fedgen.server.compare.runs import Run, heads_in
+from fedgen.server.compare.runs import Run, averaged_runs, heads_in
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,9 @@ class MetricCurve:
 
 def curve_of(runs: Sequence[Run], metric: str) -> MetricCurve | None:
     """Build the curve of runs with equal settings, or None. Running ones are left out once one has ended."""
-    included = [run for run in runs if run.is_usable] or [run for run in runs if run.state in ("running", "killed")]
+    included = averaged_runs(runs)
+    if not any(run.is_usable for run in runs):
+        included = [run for run in runs if run.state in ("running", "killed")]
     curves = [dict(run.points.get(metric, [])) for run in included]
     rounds = [at for at in curves[0] if all(at in curve for curve in curves)] if curves else []
     if not rounds:
