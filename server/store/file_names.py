@@ -43,8 +43,8 @@ STUDY, RUNS, PRINTED = "study.json", "runs", "output.log"
 SUPERSEDED = "superseded"
 """The folder of a study's runs that were repeated after a change. It has a numbered folder for each such command."""
 
-STRESS = "stress.json"
-"""The result of a stress test, in the folder of its study."""
+STRESS, STRESS_PAGE = "stress.json", "stress.html"
+"""The result of a stress test and its page, in the folder of its study."""
 
 
 FORMAT = 4

@@ -18,7 +18,7 @@ from fedgen.server.compare.latex_helpers import (
     superscript,
     table_float,
 )
-from fedgen.server.compare.page import PAPER_TABLE
+from fedgen.server.compare.own_files import PAPER_TABLE
 from fedgen.server.compare.plots.figures import curve_lines, lines_per_figure
 from fedgen.server.compare.plots.metric_curves import curve_of
 from fedgen.server.compare.runs import Run

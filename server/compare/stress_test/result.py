@@ -25,7 +25,7 @@ from fedgen.server.compare.stress_test.criteria import (
 )
 from fedgen.server.drawing.page import page
 from fedgen.server.formatting import align_columns, format_count, is_share, join_words
-from fedgen.server.store.file_names import REPORT, STRESS
+from fedgen.server.store.file_names import REPORT, STRESS, STRESS_PAGE
 
 BASELINES = {
     HONEST_ONLY: "the mean of the honest clients only",
@@ -103,7 +103,7 @@ class StressResult:
     @property
     def page(self) -> Path:
         """The path of the HTML page."""
-        return self.folder / "stress.html"
+        return self.folder / STRESS_PAGE
 
     @property
     def attacks(self) -> list[str]:

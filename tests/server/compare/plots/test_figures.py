@@ -33,7 +33,7 @@ def test_a_curve_has_the_rounds_that_all_runs_have() -> None:
         [
             run_of(0.1, "sgd", 0, [0.1, 0.2, 0.4]),
             run_of(0.1, "sgd", 1, [0.3, 0.4]),
-            run_of(0.1, "sgd", 2, [0.9], state="failed"),
+            run_of(0.1, "sgd", 2, [0.9], state="stopped"),
         ]
     )
     curve = curve_of(runs, "accuracy")
@@ -67,6 +67,7 @@ def test_a_third_setting_has_a_heat_map_for_each_value(tmp_path: Path) -> None:
         for epochs in (1, 2)
     ]
     (tmp_path / "figures").mkdir()
+    (tmp_path / "compare.html").touch()
     for name in ("accuracy-map-3-epochs-3.pdf", "mine.pdf"):
         (tmp_path / "figures" / name).touch()
     page = write_comparison(tmp_path, "<study>", table_of(with_settings(runs))).read_text()
