@@ -9,11 +9,14 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from fedgen.aggregation.base import GramRule, Weighing, centre_gram, equal_shares
+from fedgen.aggregation.base import GramRule, Weighing, centred_by, equal_shares, squared_distances
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
+
+FEW_ROWS = 100
+"""The number of rows up to which all eigenvectors are cheap."""
 
 
 @register("rule", "dnc")
@@ -48,14 +51,26 @@ class DivideAndConquer(GramRule):
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         rows = np.arange(len(gram))
+        distances = squared_distances(gram)
         excess = ceil(self.share * context.f)
         for part in np.array_split(np.arange(excess), min(self.steps or excess, excess) or 1):
-            rows = rows[_nearest(gram[np.ix_(rows, rows)])[: len(rows) - len(part)]]
+            rows = rows[_nearest(distances.take(rows, 0).take(rows, 1))[: len(rows) - len(part)]]
         return Weighing(equal_shares(rows, len(gram)))
 
 
-def _nearest(gram: Array) -> Array:
-    """Sort the row indices by their distance along the leading direction."""
-    inner = centre_gram(gram, np.full(len(gram), 1 / len(gram)))
-    _, vectors = np.linalg.eigh(inner)
-    return np.lexsort((np.diagonal(inner), np.abs(inner @ vectors[:, -1])))
+def _nearest(distances: Array) -> Array:
+    """Sort the row indices by their distance along the leading direction, given their squared distances[n, n]."""
+    inner = centred_by(distances, np.full(len(distances), 1 / len(distances)))
+    return np.lexsort((np.diagonal(inner), np.abs(inner @ _leading_eigenvector(inner))))
+
+
+def _leading_eigenvector(matrix: Array) -> Array:
+    """Return that of a symmetric matrix. For a large one, computing no others saves most of the time."""
+    vectors = np.empty((len(matrix), 0))
+    if len(matrix) > FEW_ROWS:
+        from scipy.linalg import eigh  # which is slow to import
+
+        _, vectors = eigh(matrix, subset_by_index=[len(matrix) - 1] * 2, check_finite=False)
+    if not vectors.size:  # LAPACK may also find none among equal eigenvalues
+        _, vectors = np.linalg.eigh(matrix)
+    return vectors[:, -1]

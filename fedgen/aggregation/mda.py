@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, squared_distances
+from fedgen.aggregation.vertex_cover import has_cover
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
@@ -47,29 +48,29 @@ def closest(distances: Array, f: int) -> Array:
     high = len(limits) - 1
     while low < high:
         middle = (low + high) // 2
-        feasible = _cover(distances > limits[middle], f, distances) is not None
+        feasible = has_cover(distances > limits[middle], f)
         low, high = (low, middle) if feasible else (middle + 1, high)
     gone = _cover(distances > limits[low], f, distances)
-    assert gone is not None, "nothing is farther apart than the largest distance"
     left = np.setdiff1d(np.arange(len(distances)), gone)
     while len(left) > len(distances) - f:
         left = np.delete(left, distances[np.ix_(left, left)].sum(1).argmax())
     return left
 
 
-def _cover(edges: Array, budget: int, distances: Array) -> list[int] | None:
-    """Find a vertex cover of edges bool[n, n] within `budget`, preferring distant rows, or return None."""
-    degrees = edges.sum(1)
-    busiest = int(np.lexsort((distances.sum(1), degrees))[-1])
-    if degrees[busiest] == 0:
-        return []
-    if degrees.sum() > 2 * budget * degrees[busiest]:
-        return None
-    for cover in ([busiest], np.flatnonzero(edges[busiest]).tolist()):
-        if len(cover) <= budget:
-            rest = edges.copy()
-            rest[cover, :] = rest[:, cover] = False
-            others = _cover(rest, budget - len(cover), distances)
-            if others is not None:
-                return cover + others
-    return None
+def _cover(edges: Array, budget: int, distances: Array) -> list[int]:
+    """Return a vertex cover of edges bool[n, n] within `budget`, which must exist, preferring distant rows."""
+    cover: list[int] = []
+    remoteness = distances.sum(1)
+    while edges.any():
+        busiest = int(np.lexsort((remoteness, edges.sum(1)))[-1])
+        is_possible = has_cover(_without(edges, [busiest]), budget - len(cover) - 1)
+        taken = [busiest] if is_possible else np.flatnonzero(edges[busiest]).tolist()
+        edges = _without(edges, taken)
+        cover += taken
+    return cover
+
+
+def _without(edges: Array, rows: list[int]) -> Array:
+    rest = edges.copy()
+    rest[rows, :] = rest[:, rows] = False
+    return rest
