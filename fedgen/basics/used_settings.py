@@ -16,6 +16,9 @@ RULE_KEYS = ("aggregation.rule", "aggregation.wrappers")
 CENTRAL_NOISE_KEYS = ("privacy.epsilon", "privacy.release")
 AGGREGATE_KEYS = (*RULE_KEYS, "federation.server_optimizer")
 
+ANY_EPOCHS = "any epochs"
+"""Marked if training follows whatever number of epochs it is given. One pass already marks `training.epochs = 1`."""
+
 OVERWRITTEN_AGGREGATE = "overwritten aggregate"
 """Marked if `training.server` has discarded the model that the settings `AGGREGATE_KEYS` made."""
 

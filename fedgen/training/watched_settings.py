@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.used_settings import OPTIMIZER, MarksReads, mark_used
+from fedgen.basics.used_settings import ANY_EPOCHS, OPTIMIZER, MarksReads, mark_used
 from fedgen.contracts import Block
 from fedgen.models.objectives import LossTerm
 from fedgen.training.batches import Batches
@@ -29,6 +29,7 @@ class WatchedTrainer(MarksReads, Trainer):
 
     read_settings: ClassVar[Mapping[str, tuple[str, ...]]] = {
         **{name: (key,) for name, key in WATCHED_KEYS.items()},
+        "epochs": ("training.epochs", ANY_EPOCHS),
         "optimizer_of": OPTIMIZER,
     }
 
@@ -36,6 +37,8 @@ class WatchedTrainer(MarksReads, Trainer):
 
     def batches(self, block: Block, epochs: int | None = None, steps: int | None = None) -> Batches:
         self._mark(*(OF_BATCHES if epochs is None and steps is None else ("batch_size", "drop_last", "augmenter")))
+        if epochs is None and steps is None and (self.epochs or 1) > 1:
+            mark_used(ANY_EPOCHS)
         return super().batches(block, epochs, steps)
 
     def train(
@@ -50,6 +53,7 @@ class WatchedTrainer(MarksReads, Trainer):
 
     def _build_task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
         self._mark(*OF_BATCHES, *OF_STEPS)
+        mark_used(ANY_EPOCHS)
         return super()._build_task(block, control, objectives)
 
     def _mark(self, *names: str) -> None:

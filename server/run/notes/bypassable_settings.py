@@ -5,11 +5,13 @@ Such a note is a `NoEffect(keys, reason, remedy)`. In its remedy, {them} stands 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic
 from fedgen.basics.used_settings import (
+    ANY_EPOCHS,
     CENTRAL_NOISE_KEYS,
     RULE_KEYS,
 )
@@ -75,6 +77,23 @@ def bypassable_attack(federation: Federation) -> Iterator[NoEffect]:
     if not forges_bytes:
         why = ", as it changed no update and no sample that a client read"
         yield NoEffect((ATTACK_KEY,), why, f"check {custom_components} and the rounds of [byzantine]")
+
+
+def unused_attack_training(federation: Federation, used_keys: Collection[str]) -> Iterator[str]:
+    """Yield a note if custom training ignores the attack's `lr` or `epochs`, which replace those of [training]."""
+    custom_training = _name_custom_components(federation, [*METHOD_KEYS, "training.fit"])
+    local_training = federation.attack.local_training()
+    if not (custom_training and local_training and federation.byzantine.any()) or federation.run_info.cross_silo:
+        return
+    mark_of_epochs = "training.epochs" if local_training.epochs == 1 else ANY_EPOCHS
+    for name, mark in (("lr", "training.optimizer"), ("epochs", mark_of_epochs)):
+        value, key = getattr(local_training, name), f"{ATTACK_KEY}.{name}"
+        if value is not None and mark not in used_keys:
+            yield Topic.NO_EFFECT.warning(
+                f"{key} = {value:g} has no effect with {custom_training}; use context.{name} in your code, or leave "
+                f"{key} out",
+                [key],
+            )
 
 
 def _name_custom_components(federation: Federation, keys: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ set, or "" if there are none.
 There are four notes, each with its own time:
 
 - A setting that every round should use is unmarked: after `ROUNDS_BEFORE_NOTE` rounds, or at the end of a shorter run.
-- The attack is unmarked: at the end of the run, as it may act in any round.
+- The attack, or a setting that its `lr` or `epochs` replaces, is unmarked: at the end, as it may act in any round.
 - `training.server` has overwritten the aggregate: after the first round.
 - Training has changed a plain attribute of the module: as soon as that happens.
 
@@ -28,7 +28,12 @@ from fedgen.basics.used_settings import (
 )
 from fedgen.federation import Federation
 from fedgen.federation.notes.state_notes import attribute_note
-from fedgen.server.run.notes.bypassable_settings import by_dotted_key, bypassable_attack, bypassable_in_every_round
+from fedgen.server.run.notes.bypassable_settings import (
+    by_dotted_key,
+    bypassable_attack,
+    bypassable_in_every_round,
+    unused_attack_training,
+)
 from fedgen.tracking.record import RoundRecord
 
 ROUNDS_BEFORE_NOTE = 10
@@ -57,6 +62,8 @@ class UnusedSettings:
         if self._federation.custom_components:
             self._count_round(record)
             notes += self._note_unused(self._list_due_candidates(record, is_last))
+            if is_last and self._trained_rounds and self._saw_first_round:
+                notes += unused_attack_training(self._federation, self._used_keys)
         return notes
 
     def _note_overwritten_aggregate(self, record: RoundRecord) -> list[str]:

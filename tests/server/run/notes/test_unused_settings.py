@@ -54,3 +54,18 @@ def test_the_unused_settings_are_noted_once(run_in, case):
     notes = [event["reason"] for event in read_lines(result.folder / "events.jsonl") if event["event"] == "note"]
     subjects = [note.partition(" no effect")[0] for note in notes if " no effect" in note]
     assert sorted(re.findall(r"(\w+\.\w+) = ", " ".join(subjects))) == sorted(expected)
+
+
+@pytest.mark.parametrize(
+    ("training", "expected"),
+    [
+        ({"fit": named(parts.own_optimizer_fit)}, ["lr", "epochs"]),
+        ({"fit": named(parts.complete_fit)}, []),
+        ({"method": named(parts.CentredFeatures)}, []),
+    ],
+    ids=["own optimiser", "complete loop", "built-in trainer"],
+)
+def test_the_training_of_an_attack_is_noted_if_custom_code_ignores_it(run_in, training, expected):
+    attack = {"name": "backdoor", "lr": 0.02, "epochs": 2}
+    result = run_in(experiment(training=training, byzantine={"attack": attack, "clients": 1}))
+    assert re.findall(r"byzantine\.attack\.(\w+) = \S+ has no effect", " ".join(result.warnings)) == expected
