@@ -14,6 +14,7 @@ from itertools import compress
 from pathlib import Path
 from statistics import fmean
 
+from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import find_files, is_file
@@ -147,7 +148,8 @@ def _read(folder: Path, study: Index | None) -> Run:
     if study is not None:  # the study may have relabelled the run since it began, or have read its data elsewhere
         name = folder.resolve().name
         config = put(config, LABEL, label_in_study(study, name, get(config, LABEL)))
-        config = with_paths(config, find_moves(config, study.settings_of(name)))
+        planned = study.settings_of(name)
+        config = _with_planned_names(with_paths(config, find_moves(config, planned)), planned)
     metrics = {name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}
     means_over_rounds = {name: fmean(value for _, value in points) for name, points in stored.to_honest.items()}
     return Run(
@@ -184,6 +186,15 @@ def _read(folder: Path, study: Index | None) -> Run:
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
+
+
+def _with_planned_names(config: Table, planned: Mapping[str, object]) -> Table:
+    """Restore the names of attackers and classes, which a run stores as numbers."""
+    for key in ("byzantine.clients", "byzantine.attack.source", "byzantine.attack.target"):
+        value = planned.get(key)
+        if any(isinstance(each, str) for each in (value if isinstance(value, list) else [value])):
+            config = put(config, key, value)
+    return config
 
 
 def _data_hash(stored: StoredRun) -> str:

@@ -47,6 +47,12 @@ def test_names_give_the_run_of_their_positions_also_after_a_resume(attacked, tmp
     assert resumed.model() is not None
 
 
+def test_the_rows_of_a_study_keep_the_names(attacked, tmp_path):
+    grid = {"byzantine.clients": [["east"], ["west"]]}
+    study = fedgen.sweep(attacked(1), out=tmp_path / "study", grid=grid, runs_at_once=1, progress=False)
+    assert [line.split()[0].strip("[]") for line in str(study).splitlines()[1:3]] == ["east", "west"]
+
+
 def test_names_and_positions_may_be_mixed(attacked):
     assert Federation(attacked(["west", 0])).byzantine.tolist() == [True, False, True]
 
