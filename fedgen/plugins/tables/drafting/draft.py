@@ -39,6 +39,9 @@ SAMPLING_THRESHOLD = 20_000
 
 SAMPLE_SIZE = 1_000
 
+MAX_RELATED_COLUMNS = 150
+"""The most features that are searched for formulas and rules, as the time grows with the square of their number."""
+
 MAX_OWNERS = 20
 """The maximum number of owners that a draft lists."""
 
@@ -58,12 +61,15 @@ class Draft:
     label_problem: str = ""
     owners: tuple[str, Keys] | None = None
     overview: tuple[ColumnSummary, ...] = ()
+    has_relations: bool = True
 
     def __str__(self) -> str:
         lines = [HEADER.format(rows=self.rows, name=self.name)]
         if self.label_problem:
             lines.append(f'# label = "..."  # {self.label_problem}')
         lines += [f"{key} = {toml_value(value)}" for key, value in self.roles.items()]
+        if not self.has_relations:
+            lines += ["", f"# Formulas and rules are not searched among more than {MAX_RELATED_COLUMNS} columns."]
         if self.rules:
             lines += ["", "# Every row obeys these rules; where a few do not, the rule is a comment.", "rules = ["]
             lines += [*map(_rule_line, self.rules), "]"]
@@ -127,10 +133,9 @@ def draft_of(
             columns[name] = _with_sentinels(*columns[name], rows_by_sentinel)
 
     # 3. A column that follows exactly from others becomes derived, and one that nearly does gets the key `near`.
-    relations = find_relations(
-        {name: fact for name, fact in facts.items() if name != label},
-        {name: keys for name, (keys, _) in columns.items()},
-    )
+    features = {name: fact for name, fact in facts.items() if name != label}
+    has_relations = len(features) <= MAX_RELATED_COLUMNS
+    relations = find_relations(features if has_relations else {}, {name: keys for name, (keys, _) in columns.items()})
     for name, keys in relations.derived.items():
         columns[name] = keys, f"follows from {keys['from']} in all {len(raw.places):,} rows"
     for name, formula in relations.approximate.items():
@@ -147,7 +152,9 @@ def draft_of(
         for name in raw.columns
     )
     owners = _owners(client, cells)
-    return Draft(path.name, len(raw.places), set_roles, columns, relations.rules, label_problem, owners, overview)
+    return Draft(
+        path.name, len(raw.places), set_roles, columns, relations.rules, label_problem, owners, overview, has_relations
+    )
 
 
 def _guess_label(table: CellTable, facts: Mapping[str, ColumnFacts], path: Path) -> tuple[str | None, str]:

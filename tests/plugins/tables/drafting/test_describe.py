@@ -91,6 +91,13 @@ def test_a_draft_has_the_expected_declarations(tmp_path: Path) -> None:
     }
 
 
+def test_a_wide_table_is_not_searched_for_relations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(describe, "MAX_RELATED_COLUMNS", 3)
+    draft = str(draft_schema(write(tmp_path, "people.csv", people())))
+    assert "rules" not in tomllib.loads(draft)
+    assert "not searched among more than 3 columns" in draft
+
+
 def test_a_sample_of_cells_gives_the_same_draft_as_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of columns with many different cells; prices with groups of digits are plain only where another column tells."""
     head, *rows = people()
