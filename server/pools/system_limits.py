@@ -16,7 +16,12 @@ CAUSES = {
 }
 """errno -> (what is limited, how the limit is set, its resource)."""
 
-OUT_OF_MEMORY = ("DefaultCPUAllocator", "Cannot allocate memory")
+OUT_OF_MEMORY = (
+    "DefaultCPUAllocator",
+    "Cannot allocate memory",
+    "std::bad_alloc",
+    "Storage size calculation overflowed",
+)
 """Parts of torch's messages where the host has no memory for a tensor."""
 
 EXHAUSTED = {

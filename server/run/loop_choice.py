@@ -11,6 +11,7 @@ from fedgen.machine.device import gpu_errors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.deployment import Builder, Deployment
+from fedgen.server.run.size_limits import check_size
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
@@ -34,6 +35,7 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Builder
     A run that `begins` is also refused for restrictions that stored runs predate, and if it does not fit into memory.
     """
     if begins:
+        check_size(experiment)
         check_has_no_adapter(experiment.model)
     federation, deployment = make(experiment), deployment_of(experiment)
     if begins:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -23,6 +24,13 @@ class Topology(ABC):
     def period(self, peers: int) -> int | None:
         """Return the number of draws after which the graphs repeat, or None if they never do."""
         return None if self.redraw else 1
+
+    def estimate_edges(self, peers: int) -> int:
+        """Return about how many edges a graph has, without building it. By default, it counts as sparse."""
+        return peers
+
+    def check_new_run(self, peers: int, written: Collection[str]) -> None:  # noqa: B027
+        """Raise SettingError for parameters with which only a stored run may continue. The user has `written` these."""
 
     @abstractmethod
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:

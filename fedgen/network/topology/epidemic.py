@@ -25,6 +25,9 @@ class Epidemic(Topology):
     redraw: ClassVar[int] = 1
     fanout: Annotated[int, Field(ge=1, description="number of peers that each peer contacts per round")] = 4
 
+    def estimate_edges(self, peers: int) -> int:
+        return peers * min(self.fanout, peers - 1)
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         if self.fanout >= peers:
             raise SettingError(

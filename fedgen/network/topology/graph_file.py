@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -59,6 +61,13 @@ class File(Topology):
             return received
         places = [Path(self.path), *(Path(folder, self.path) for folder in registry.search_folders())]
         return next((place for place in places if place.is_file()), places[0])
+
+    def estimate_edges(self, peers: int) -> int:
+        """Count the lines of the file. One that cannot be read gets its error when the graph is built."""
+        if not self.edges:
+            with suppress(OSError), self.file.open("rb") as file:
+                return sum(block.count(b"\n") for block in iter(partial(file.read, 1 << 20), b""))
+        return len(self.edges)
 
     def _read(self, peers: int) -> tuple[nx.Graph, list[str]]:
         """Return the graph with the file's names of the nodes, and the remarks. Raises SettingError."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -22,6 +23,9 @@ class KRegular(RandomTopology):
     degree: Annotated[int, Field(ge=1, description="number of neighbours per peer")] = 4
 
     display_name = "k-regular"
+
+    def estimate_edges(self, peers: int) -> int:
+        return peers * min(self.degree, peers - 1) // 2
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         _check_fewer("k_regular", "degree", self.degree, peers)
@@ -44,6 +48,9 @@ class SmallWorld(RandomTopology):
     degree: Annotated[int, Field(ge=2, multiple_of=2, description="neighbours on the ring before rewiring")] = 4
     rewire: Annotated[float, Field(ge=0, le=1, description="probability that an edge is rewired")] = 0.1
 
+    def estimate_edges(self, peers: int) -> int:
+        return peers * min(self.degree, peers - 1) // 2
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         _check_fewer("small_world", "degree", self.degree, peers)
         return nx.watts_strogatz_graph(peers, self.degree, self.rewire, seed=_seed(generator))
@@ -58,6 +65,9 @@ class ScaleFree(RandomTopology):
     """
 
     attach: Annotated[int, Field(ge=1, description="number of edges of each new node")] = 3
+
+    def estimate_edges(self, peers: int) -> int:
+        return self.attach * max(0, peers - self.attach)
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         _check_fewer("scale_free", "attach", self.attach, peers)
@@ -76,16 +86,23 @@ class ErdosRenyi(RandomTopology):
 
     display_name = "Erdős-Rényi"
 
+    def estimate_edges(self, peers: int) -> int:
+        return int(peers * min(self.degree, peers - 1) / 2)
+
+    def check_new_run(self, peers: int, written: Collection[str]) -> None:
+        if "degree" in written or self.degree != ErdosRenyi.degree:  # the default suits any number of peers
+            _check_fewer("erdos_renyi", "degree", self.degree, peers)
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         probability = min(1.0, self.degree / max(1, peers - 1))
         return nx.fast_gnp_random_graph(peers, probability, seed=_seed(generator))
 
 
-def _check_fewer(name: str, parameter: str, count: int, peers: int) -> None:
-    if count >= peers:
+def _check_fewer(name: str, parameter: str, count: float, peers: int) -> None:
+    if count > peers - 1:
         raise SettingError(
-            f"gossip.topology.{parameter} = {count}: a {name!r} graph of data.clients = {peers} peers needs fewer, "
-            f"at most {peers - 1}"
+            f"gossip.topology.{parameter} = {count:.15g}: a {name!r} graph of data.clients = {peers} peers "
+            f"needs fewer, at most {peers - 1}"
         )
 
 

@@ -62,5 +62,8 @@ class Torus(Topology):
 class Complete(Topology):
     """Every peer receives from every other."""
 
+    def estimate_edges(self, peers: int) -> int:
+        return peers * (peers - 1) // 2
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         return nx.complete_graph(peers)

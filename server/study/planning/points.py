@@ -5,11 +5,15 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
-from math import exp, floor, log, log10
+from math import exp, floor, log, log10, prod
 from typing import Any
 
+from fedgen.errors import SettingError
 from fedgen.server.study.planning.conditions import NO_TABLES, Point, Tables, matches
 from fedgen.server.study.planning.sweep_settings import SEED, Random, Sweep
+
+MAX_POINTS = 100_000
+"""The largest search space of a new study. Planning it takes minutes, and all its points are held in memory."""
 
 
 def enumerate_points(sweep: Sweep, common: Tables = NO_TABLES) -> Iterator[Point]:
@@ -23,6 +27,32 @@ def enumerate_points(sweep: Sweep, common: Tables = NO_TABLES) -> Iterator[Point
                 point |= rule.set
         if not any(matches(point, case, common) for case in sweep.skip):
             yield point
+
+
+def count_points(sweep: Sweep) -> dict[str, int]:
+    """Return the number of alternatives of each axis, and of the seeds, without listing them."""
+    sizes = {key: len(values) for key, values in sweep.grid.items()}
+    sizes |= {key: len(values) for paired_lists in sweep.zip for key, values in [*paired_lists.items()][:1]}
+    sizes["list"] = len(sweep.list) or 1
+    sizes["random.count"] = sweep.random.count if sweep.random else 1
+    sizes["seeds"] = sweep.seeds if isinstance(sweep.seeds, int) else len(sweep.seeds or [0])
+    return sizes
+
+
+def has_too_many_points(sweep: Sweep, is_stored: bool = False) -> bool:
+    """A stored study may have begun without the limit, but no version could plan a hundred times as many."""
+    return prod(count_points(sweep).values()) > MAX_POINTS * (100 if is_stored else 1)
+
+
+def check_point_count(sweep: Sweep, source: str, is_stored: bool = False) -> None:
+    """Raise SettingError for a search space that is too large to list."""
+    if has_too_many_points(sweep, is_stored):
+        sizes = count_points(sweep)
+        factors = ", ".join(f"{name}: {size:,}" for name, size in sizes.items() if size > 1)
+        raise SettingError(
+            f"{source}: the sweep has {prod(sizes.values()):,} combinations ({factors}), and at most {MAX_POINTS:,} "
+            "are supported; use fewer values, or a random search. A single seed is written as a list, such as [42]"
+        )
 
 
 def _seed_points(sweep: Sweep) -> list[Point]:
