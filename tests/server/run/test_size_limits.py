@@ -1,5 +1,7 @@
 """Impossible sizes are refused before anything is built, but only in new runs and studies."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 
@@ -57,16 +59,23 @@ def test_the_resolved_file_of_a_run_with_the_default_degree_runs_again(tiny, tmp
     assert fedgen.run(first.folder / "resolved.toml", tmp_path / "b").sha256 == first.sha256
 
 
-def test_a_stored_run_beyond_the_limits_opens_and_resumes(tiny, tmp_path, monkeypatch):
-    experiment = tiny(federation=GOSSIP, gossip={"topology": {"name": "erdos_renyi", "degree": 16}})
-    with monkeypatch.context() as earlier:
-        earlier.setattr("fedgen.server.run.loop_choice.check_size", lambda experiment: None)
-        fedgen.run(experiment, tmp_path)
+class StopsEarly(fedgen.Observer):
+    def round(self, record):
+        raise KeyboardInterrupt
+
+
+def test_a_stored_run_beyond_the_limits_resumes_but_gets_no_more_rounds(tiny, tmp_path, monkeypatch):
+    topology = {"name": "erdos_renyi", "degree": 16}
+    experiment = tiny(federation=GOSSIP | {"rounds": 3}, gossip={"topology": topology})
+    with patch("fedgen.server.run.loop_choice.check_size"), pytest.raises(KeyboardInterrupt):
+        fedgen.run(experiment, tmp_path, observers=[StopsEarly()])
     monkeypatch.setattr(size_limits, "MAX_ROUNDS", 0)
     monkeypatch.setattr(size_limits, "MAX_EDGES", 0)
-    result = fedgen.resume(tmp_path, rounds=2)
-    assert (result.state, len(result.records)) == ("completed", 2)
+    result = fedgen.run(experiment, tmp_path, resume=True)
+    assert (result.state, len(result.records)) == ("completed", 3)
     assert result.model() is not None
+    with pytest.raises(SettingError, match=r"federation\.rounds = 4"):
+        fedgen.resume(tmp_path, rounds=4)
 
 
 @pytest.mark.parametrize(
