@@ -131,12 +131,13 @@ class Stopping:
     rejected_updates: int = 0
     failures_in_a_row: int = 0
     has_had_replies: bool = False
+    was_attacked: bool = False
 
     def after_record(self, record: RoundRecord) -> Stopping:
         """Count a finished round, with its metrics and its rejected updates."""
         # The metrics of such a record may be from after the decision, such as those of the model after unlearning.
         after = self.after(record.round, {} if record.ending == "early_stopping" else record.metrics)
-        after = after._count_failures(record)
+        after = replace(after._count_failures(record), was_attacked=self.was_attacked or bool(record.attacked))
         if self.on_rejections and record.all_rejected and record.round >= 0:
             updates = self.rejected_updates + (record.honest_rejected or 0)
             return replace(after, rejected_rounds=self.rejected_rounds + 1, rejected_updates=updates)

@@ -280,6 +280,12 @@ def tolerating_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(BUG_LOG)
 
 
+@pytest.fixture
+def tolerating_exceptions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Go on without a simulated client that raises, as without a site or an attacker."""
+    monkeypatch.setattr("fedgen.server.rounds.exchange.client_failures._may_raise", lambda session, client: True)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def evaluation_in_process() -> Iterator[None]:
     """Evaluate samples without forks, which cost more than they save on tiny data. See test_parallel_map.py."""

@@ -175,7 +175,9 @@ def _read(folder: Path, study: Index | None) -> Run:
         costs=Costs.of(stored.records, config),
         baseline=finite(stored.result.get("baseline")),
         skipped=tuple(record.skipped for record in stored.records if record.round >= 0),
-        mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
+        mostly_rejected=any(
+            last.clients.rejected + last.clients.failed > last.clients.admitted for last in stored.records[-1:]
+        ),
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
         requested=requested_settings(stored),

@@ -88,6 +88,8 @@ def finish_round(
     )
     record = _add_generator_download(session, record)
     record = with_rejections(session.federation, record, session.journal.pending)
+    if session.federation.experiment.byzantine.has_attack:
+        record = replace(record, attacked=bool(session.federation.byzantine_among(result.asked, round).any()) or None)
 
     # 1. Does the run end early? All that can fail comes before the commit, so an interrupted round leaves no trace.
     ledger = charge_exchange(session, result.broadcast, result.inbox, result.asked, result.reports)

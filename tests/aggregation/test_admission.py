@@ -538,6 +538,7 @@ def test_a_defect_of_a_method_is_not_blamed_on_clients(tiny: Callable[..., Exper
 
 
 @pytest.mark.extra
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_run_with_a_failing_client_is_degraded_and_says_why(
     fragile: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -565,6 +566,7 @@ def test_a_run_with_a_failing_client_is_degraded_and_says_why(
         "last",
     ],
 )
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_failed_block_does_not_hide_the_others_metrics(
     position: str, fragile: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:

@@ -142,6 +142,7 @@ def test_reports_state_the_guarantee_of_the_noise(
     assert "sum of the updates" in page
 
 
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_gossip_peer_that_fails_is_charged_like_a_client(tiny, run_in):
     def fit(model, loader, context):
         if context.client == 2:

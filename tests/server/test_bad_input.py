@@ -366,21 +366,17 @@ OWN = TINY.replace('name = "logistic"', 'name = "my_nets:{name}"').replace(
 
 
 @pytest.mark.usefixtures("nets")
-def test_a_model_that_fails_in_one_client_leaves_the_run_degraded(
+def test_a_model_that_fails_in_one_client_fails_the_run(
     fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
 ) -> None:
     text = OWN.format(name="Fragile").replace("[training]", f"total = {brightest()!r}\n\n[training]")
     ended = fedgen("run", write(text), "--out", "out", "--json")
-    assert ended.code == 3, ended
+    assert ended.code == 1, ended
     last = json.loads(ended.out.splitlines()[-1])
-    assert (last["state"], last["rounds"]) == ("degraded", 2)
-    assert not missing(last["message"], "2 client runs", "my_nets.py:15: ValueError: this image is too much")
-    failures = [event for event in read_lines(tmp_path / "out" / "events.jsonl") if event["event"] == "failed"]
-    assert [event["round"] for event in failures] == [0, 1]
-    assert len({event["client"] for event in failures}) == 1
-    assert {event["reason"] for event in failures} == {"my_nets.py:15: ValueError: this image is too much"}
-    for record in read_lines(tmp_path / "out" / "metrics.jsonl"):
-        assert record["clients"] == {"admitted": 11, "rejected": 0, "failed": 1, "late": 0, "lost": 0}
+    assert (last["state"], last["rounds"]) == ("failed", 0)
+    assert not missing(last["message"], "client", "my_nets.py:15: ValueError: this image is too much", "fedgen resume")
+    [failure] = [event for event in read_lines(tmp_path / "out" / "events.jsonl") if "client" in event]
+    assert failure["reason"] == "my_nets.py:15: ValueError: this image is too much"
 
 
 @pytest.mark.usefixtures("nets")

@@ -160,6 +160,7 @@ def lists_replies(model, replies, context):
     SEEN.append([(reply.client, reply.samples, reply.sent["client"]) for reply in replies])
 
 
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_failed_and_rejected_clients_do_not_reply_and_no_module_is_built_unread(run_in, monkeypatch):
     monkeypatch.setattr(server_step, "frozen_module_at", None)
     attack = {"clients": [0], "attack": {"name": "garbage", "kind": "nan"}}

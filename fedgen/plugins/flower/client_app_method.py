@@ -70,7 +70,8 @@ class FlowerClients(LocalSgd):
     config: Annotated[Config, Field(description="entries of each message's config, beside `server-round`")] = field(
         default_factory=dict
     )
-    traits: ClassVar[Traits] = Traits(own_data=True, suggested={"optimizer": {"name": "sgd"}})  # it has its own
+    # The app has an optimiser of its own.
+    traits: ClassVar[Traits] = Traits(own_data=True, suggested={"optimizer": {"name": "sgd"}}, tolerates_errors=True)
 
     def __post_init__(self) -> None:
         self._load()

@@ -151,6 +151,7 @@ def test_a_bad_call_shows_the_calling_line(custom, runtime, tmp_path, capsys):
 
 
 @EVERYWHERE
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_failing_client_is_shown_once(custom, runtime, tmp_path, capsys):
     result = run(custom(runtime, training={"fit": "debugged:one_fails"}), tmp_path / "run")
     shown = capsys.readouterr().err

@@ -17,6 +17,7 @@ def failing_for(clients):
 
 
 @pytest.mark.parametrize("federation", [{"cohort": 1}, {"cohort": "auto", "buffer": 1, "concurrency": 5}])
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_round_whose_only_client_fails_is_skipped(federation, tiny, run_in):
     result = run_in(tiny(training={"fit": failing_for(range(1, 7))}, federation={"rounds": 8, **federation}))
     skipped = [record.skipped for record in result.records]
@@ -26,6 +27,7 @@ def test_a_round_whose_only_client_fails_is_skipped(federation, tiny, run_in):
 
 
 @pytest.mark.parametrize(("rounds", "last_round"), [(3, 2), (100, 19)])
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_run_in_which_every_client_fails_still_fails(rounds, last_round, tiny, run_in):
     with pytest.raises(RunFailed, match=f"(?s)round {last_round}.*damaged sample"):
         run_in(tiny(training={"fit": failing_for(range(12))}, federation={"rounds": rounds, "cohort": 1}))

@@ -304,6 +304,7 @@ class Fragile(torch.nn.Module):
 """
 
 
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_peer_that_fails_is_silent_and_still_receives(
     run_in: Callable[..., Result], user_module: Callable[[str, str], Path]
 ) -> None:

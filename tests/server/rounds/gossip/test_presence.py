@@ -103,6 +103,7 @@ def fit_with_exception(model, loader, context):
 
 @on_both_clocks
 @pytest.mark.parametrize("training", [{}, {"compression": "qsgd", "wrappers": ["worker_momentum"]}])
+@pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_peer_whose_step_is_not_finite_keeps_its_model_as_after_an_exception(clock, training, ring, run_in):
     diverged, failed = (
         run_in(ring.replace(**clock, training={**training, "fit": fit}), fit.__name__)
