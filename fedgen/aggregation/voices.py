@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated
 
 import numpy as np
 from pydantic import Field
@@ -124,12 +124,8 @@ class AutoRule(BatchedGramRule):
     """
 
     far: Far = 8.0
-    version: Annotated[
-        Literal[1, 2, 3],
-        Field(description="earlier forms may exclude large honest clients (1 and 2) or those with similar data (1)"),
-    ] = 3
 
-    classification = Classification("robust", free=("far", "version"))
+    classification = Classification("robust", free=("far",))
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
-        return Voices(far=self.far, spare_aligned=self.version >= 3).weigh_batch(grams, context)
+        return Voices(far=self.far, spare_aligned=True).weigh_batch(grams, context)

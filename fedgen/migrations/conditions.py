@@ -166,6 +166,10 @@ def pools_robustly(tables: Tables) -> bool:
     return has_defence(tables) and (has_ggeur or is_generative)
 
 
+def boosts_in_gossip(tables: Tables) -> bool:
+    return is_gossip(tables) and get(tables, "byzantine.attack.boost") != 1
+
+
 def optimises_attack(tables: Tables) -> bool:
     return bool(get(tables, "byzantine.attack.optimize"))
 

@@ -75,11 +75,9 @@ HISTORY: tuple[SettingChange, ...] = (
     Historical("0.2", "dataset.legacy", of=("chat",), before=True),
     Historical("0.2", "model.keep_head", of=("hub", "transformers"), before=True),
     Historical("0.2", "model.train_new", of=("transformers",), before=False),
-    Historical("0.2", "rule.version", of=("auto",), before=1),
     Since("0.2", "rule.radius", of=("voices",), before=1.0),
     Since("0.2", "rule.rescale", of=("voices",), before=False),
     Since("0.2", "rule.spare_aligned", of=("voices",), before=False),
-    Historical("0.2", "rule_wrapper.earlier_form", of=("history",), before=True),
     Since("0.2", "rule_wrapper.group", of=("history",), before=2),
     Since("0.2", "rule_wrapper.tolerance", of=("history",), before=1.5),
     Historical("0.2", "subset.legacy", of=("biases", "lora"), before=True),
@@ -89,7 +87,6 @@ HISTORY: tuple[SettingChange, ...] = (
     # 0.3
     Since("0.3", "model.ignored_target", before="none", where=conditions.has_custom_loss),
     Historical("0.3", "model.aggregate_changes", before=False, where=conditions.has_custom_model),
-    Historical("0.3", "training.skip_unused", before=False, where=conditions.has_custom_optimizer),
     Since("0.3", "rule.history", of=("foolsgold",), before=False),
     # 0.4
     Historical("0.4", "attack.full_search", of=SEARCHING_ATTACKS, before=True, where=conditions.optimises_attack),
@@ -142,13 +139,6 @@ HISTORY: tuple[SettingChange, ...] = (
         "0.7", "method.limit_adapters", of=("spsa",), before=True, where=conditions.may_measure_rate_of_adapters
     ),
     Since("0.7", "partition.by", of=("dirichlet", "shards"), before=""),
-    Historical(
-        "0.7",
-        "subset.merged_convolutions",
-        of=("lora",),
-        before=True,
-        where=conditions.may_have_pretrained_convolutions,
-    ),
     # 0.8
     Historical(
         "0.8",
@@ -161,7 +151,6 @@ HISTORY: tuple[SettingChange, ...] = (
     DefaultChanged("0.8", "dataset.test", of=("table",), before=0.2, where=conditions.may_list_client_files),
     Historical("0.8", "partition.by_value", of=("shards",), before=False, where=conditions.partitions_by_column),
     # 0.9
-    Historical("0.9", "federation.legacy_interval", before=True, where=conditions.chooses_interval_with_local_tests),
     Historical("0.9", "dataset.reading", of=("chat",), before=2, where=conditions.may_list_client_files),
     Historical("0.9", "dataset.reading", of=("hub",), before=2, where=conditions.may_bring_outputs),
     DefaultChanged("0.9", "dataset.reading", of=("corpus",), before=3, where=conditions.may_list_client_files),

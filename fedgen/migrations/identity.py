@@ -13,12 +13,14 @@ from fedgen.migrations.apply_history import (
     with_equivalent_defaults,
     without_earlier_values,
 )
+from fedgen.migrations.retired import RetiredValues, with_hashed_switches, with_retired
 from fedgen.settings.predicates import Tables
 
 
 def decisive_settings(tables: Tables) -> Table:
     """Return the settings that affect the result. A later setting is left out at one neutral value."""
-    settings = drop(with_equivalent_defaults(tables), "federation.earlier_rounds")  # it belongs to `rounds`
+    settings = with_hashed_switches(with_equivalent_defaults(tables))
+    settings = drop(settings, "federation.earlier_rounds")  # it belongs to `rounds`
     for setting in declared_settings(settings, imports=False):
         since = setting.history.since
         if since and since.version not in FROZEN_VERSIONS and setting.equals(setting.value_if_absent(tables)):
@@ -26,10 +28,12 @@ def decisive_settings(tables: Tables) -> Table:
     return frozen_hash.hashed_settings(settings, keep=frozen_hash.settings_hashed_as_default(settings))
 
 
-def stored_identities(tables: Tables, absent: Collection[str]) -> list[str]:
-    """Return the hashes that versions without the `absent` settings may have stored for these tables.
+def stored_identities(tables: Tables, absent: Collection[str], retired: RetiredValues) -> list[str]:
+    """Return the hashes that a version without the `absent` settings, and with these switches, may have stored.
 
-    Different experiments can share the second one, so `settings_hashed_as_default` must be compared too.
+    Different experiments can share the last one, so `settings_hashed_as_default` must be compared too.
     """
-    settings = without_earlier_values(with_equivalent_defaults(tables), absent)
-    return [frozen_hash.digest(decisive_settings(settings)), frozen_hash.digest(frozen_hash.hashed_settings(settings))]
+    with_switches = with_retired(tables, retired)
+    earlier = without_earlier_values(with_equivalent_defaults(with_switches), absent)
+    frozen = frozen_hash.hashed_settings(with_hashed_switches(earlier))
+    return [*map(frozen_hash.digest, (decisive_settings(with_switches), decisive_settings(earlier), frozen))]

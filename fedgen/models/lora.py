@@ -131,10 +131,6 @@ class Lora(Subset):
         bool,
         Field(description="by default also adapt the grouped convolutions of a Hugging Face model, unlike peft"),
     ] = False
-    merged_convolutions: Annotated[
-        bool,
-        Field(description="add the adapters of a Hugging Face model to its kernels in every pass, which is slower"),
-    ] = False
     legacy: Legacy = False
 
     find_last_layer: FindLastLayer = made_last
@@ -177,7 +173,7 @@ class Lora(Subset):
 
         # Convolutions apply the two factors in turn, which is faster than adding them to the kernel. torch gives each
         # parametrised layer a subclass of its own, so replacing `forward` affects no other layer.
-        if as_peft and not self.merged_convolutions:
+        if as_peft:
             for _, layer in weights:
                 if type(layer).__base__ is nn.Conv2d and layer.groups == 1 and is_parametrized(layer, "weight"):
                     type(layer).forward = _conv2d

@@ -19,10 +19,7 @@ from fedgen.machine.random_generator import isolated_rng
 from fedgen.parameters import Layout, Tensors
 
 STARTED = "started"
-"""The state that is 1 after the first step of a client, or with `skips_unused` of each of its parameters.
-
-Until then, torch initialises its state itself.
-"""
+"""The state that is 1 after the first step of each parameter. Until then, torch initialises its state itself."""
 
 OWN_LOOP = "use it in a training loop of your own, training.fit, or choose another optimiser, such as adamw"
 
@@ -53,7 +50,6 @@ class TorchOptimizer:
     rate: float = 1.0
     weight_decay: float = 0.0
     slots: tuple[Slot, ...] = ()
-    skips_unused: bool = True
     empty_groups: tuple[int, ...] = ()
     left_out: tuple[str, ...] = ()
     of_objectives: Mapping[str, TorchOptimizer] = field(default_factory=dict)
@@ -68,8 +64,9 @@ class TorchOptimizer:
         return replace(self, factor=self.factor * factor)
 
     def state(self, rows: Tensor) -> Tensors:
-        flags = len(self.layout.shapes) if self.skips_unused else 1
-        widths = {slot.name: slot.columns.stop for slot in self.slots} | ({STARTED: flags} if self.slots else {})
+        widths = {slot.name: slot.columns.stop for slot in self.slots}
+        if self.slots:
+            widths[STARTED] = len(self.layout.shapes)
         on_device = {slot.name for slot in self.slots if not slot.on_host}
         return {
             name: rows.new_zeros(len(rows), width, device=rows.device if name in on_device else HOST)
@@ -78,14 +75,13 @@ class TorchOptimizer:
 
     def step(self, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str] = ()) -> None:
         """Step rows[k, p] and the state in place. The parameters `unused` have no gradient, rather than zeros."""
-        skipped = unused if self.skips_unused else ()
         earlier = dict(self._training)
         self._training.clear()  # the clients that take no further step
         for client, (row, gradient) in enumerate(zip(rows, gradients, strict=True)):
             own_state = {name: value[client] for name, value in state.items()}
             key = tuple(each.data_ptr() for each in (row, *own_state.values()))  # clients may use one row in turn
             own = self._training[key] = earlier.get(key) or _ClientOptimizer(self, row, own_state)
-            own.step([None if name in skipped else view for name, view in self.layout.view(gradient).items()])
+            own.step([None if name in unused else view for name, view in self.layout.view(gradient).items()])
 
     def reference(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer: torch.optim.Optimizer = self.create(parameters)

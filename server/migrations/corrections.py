@@ -19,27 +19,26 @@ from fedgen.files.folders import data_folder, expand_pattern, locate
 from fedgen.files.keys import get
 from fedgen.files.split_names import NamedSplits
 from fedgen.files.table import are_numbers
-from fedgen.migrations import retired
 from fedgen.migrations.conditions import (
-    augments_in_custom_loop,
-    has_custom_rule_or_attack,
     lists_edges,
     lists_sorted_samples,
-    may_have_named_norms,
     may_list_client_files,
-    pools_robustly,
     trains_on_own_texts,
 )
+from fedgen.migrations.retired import RETIRED, RetiredSwitch, retired_in_use
 from fedgen.server.store.file_names import CLIENT_TESTS, PARTITION, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
 from fedgen.settings.label_kinds import WITH_KIND, is_regression_loss
-from fedgen.settings.predicates import BANKING77_TEST, Tables, dataset_before_encoding, is_gossip, uses_spsa
+from fedgen.settings.predicates import BANKING77_TEST, dataset_before_encoding, is_gossip, uses_spsa
 from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
+
+RETIRED_IN_USE = "retired_settings"
+"""In environment.json: the retired switches that asked for an earlier behaviour, until a resume removed them."""
 
 
 @dataclass(frozen=True)
@@ -71,16 +70,15 @@ def _version_of(run: StoredRun) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", str(run.environment.get("fedgen")))))
 
 
-def _retired(
-    switch: retired.RetiredSwitch, release: tuple[int, int], matters: Callable[[Tables], bool], fault: str
-) -> Correction:
-    """Return the correction for a run that began before the switch's `release`, or that asked for that behaviour."""
+def _correction_of(switch: RetiredSwitch) -> Correction:
+    """Return the correction for a run that began before a retired switch, or that asked for the earlier behaviour."""
 
     def affects(run: StoredRun) -> bool:
-        has_earlier = _version_of(run) < release or switch.is_set_in(tomllib.loads(run.config_text))
-        return has_earlier and bool(switch.tables_in(run.config)) and matters(run.config)
+        in_use = {*retired_in_use(tomllib.loads(run.config_text)), *run.environment.get(RETIRED_IN_USE, ())}
+        has_earlier = _version_of(run) < switch.since or switch.path in in_use
+        return has_earlier and bool(switch.tables_in(run.config)) and switch.where(run.config)
 
-    return Correction(switch.key, fault, affects)
+    return Correction(switch.key, switch.fault, affects)
 
 
 def _has_personalised_attack(run: StoredRun) -> bool:
@@ -578,30 +576,7 @@ CORRECTIONS: tuple[Correction, ...] = (
         _has_class_of_missing_labels,
         is_kept=True,
     ),
-    _retired(
-        retired.AUGMENT_DATASET, (0, 2), augments_in_custom_loop, "loader.dataset in training.fit missed data.augment"
-    ),
-    _retired(
-        retired.LEGACY_ARGUMENTS,
-        (0, 2),
-        has_custom_rule_or_attack,
-        "a rule or attack that is a function got its arguments by position, with running statistics",
-    ),
-    _retired(
-        retired.LEGACY_POOLING, (0, 4), pools_robustly, "robust pooling lost the means of classes with few holders"
-    ),
-    _retired(
-        retired.BOOST_MODEL,
-        (0, 4),
-        lambda tables: is_gossip(tables) and get(tables, "byzantine.attack.boost") != 1,
-        "in gossip, a backdoor's boost scaled the whole model",
-    ),
-    _retired(
-        retired.NORMS_BY_NAME,
-        (0, 4),
-        may_have_named_norms,
-        "variance correction rescaled layers such as conv1 before bn1",
-    ),
+    *(_correction_of(switch) for switch in RETIRED if switch.fault),
 )
 """All corrections, oldest first."""
 

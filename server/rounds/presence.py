@@ -27,7 +27,6 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.simulated_clock import read_clock_s
 from fedgen.server.store.checkpoint import RunState
 
 LAST_ACTIVE, HAS_TRAINED = "last_active", "has_trained"
@@ -50,12 +49,10 @@ class PeerPresence:
     def of(cls, session: Session) -> PeerPresence:
         """Return the presence before the current round."""
         run_state = session.run_state
-        if LAST_ACTIVE in run_state.schedule:
+        if run_state.round > 0:
             return cls.from_tensors(run_state.schedule)
         peers = session.federation.run_info.clients
-        if run_state.round <= 0:
-            return cls(np.full(peers, -1), np.zeros(peers, bool))
-        return _estimate_presence(session)
+        return cls(np.full(peers, -1), np.zeros(peers, bool))
 
     @classmethod
     def from_tensors(cls, tensors: Tensors) -> PeerPresence:
@@ -118,19 +115,3 @@ def counted_after_round(federation: Components, schedule: Tensors, round: int) -
     if LAST_ACTIVE not in schedule:  # only gossip rounds store a presence
         return honest_participants(federation, round)
     return PeerPresence.from_tensors(schedule).counted_peers(federation, round)
-
-
-def _estimate_presence(session: Session) -> PeerPresence:
-    """Derive the presence from the settings, for the checkpoints up to version 0.4, which do not store it."""
-    federation = session.federation
-    run_state = session.run_state
-    devices = federation.devices
-    is_offline = devices.online_s(read_clock_s(session)) == 0
-    is_away = federation.participants.find_away(run_state.round - 1) | is_offline
-    is_asynchronous = federation.experiment.gossip.clock == "events"
-    if is_asynchronous:
-        has_trained = run_state.loop_state["trained"].numpy() > 0
-    else:
-        meets_deadline = devices.training_s <= (federation.experiment.virtual_time.deadline_s or np.inf)
-        has_trained = ~is_away & meets_deadline
-    return PeerPresence(np.where(is_away, -1, run_state.round - 1), has_trained)

@@ -25,6 +25,7 @@ from fedgen.server.exports.model_card import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.private_card import public_origin
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
+from fedgen.server.run.resuming.training_code import without_training_code
 from fedgen.server.run.trained.given_modules import with_given_modules
 from fedgen.server.run.trained.trained_model import trains_generator
 from fedgen.server.run.trained.without_gpu import also_without_gpu
@@ -189,15 +190,19 @@ def export(
         SettingError: The run has neither a model nor a generator, `out` already contains files, or the exported
             folder does not reproduce the run's outputs.
     """
-    folder = local_path(out)
+    with without_training_code(Path(run), client):
+        return _export(Path(run), local_path(out), best, client, adapter)
+
+
+def _export(run: Path, folder: Path, best: bool, client: str | int | None, adapter: bool) -> Path:
     if adapter:
-        return export_adapter(Path(run), folder, best, client)
+        return export_adapter(run, folder, best, client)
     check_new_folder(folder, (CARD, README, GENERATOR, DISCRIMINATOR, JURY, SCALING, CODE, *PROGRAMS))
-    if not trains_generator(Path(run)):
-        return export_model(Path(run), folder, best, client)
+    if not trains_generator(run):
+        return export_model(run, folder, best, client)
     if client is not None:
         raise SettingError("an export has the generators of all clients; leave the client out")
-    source = generators_of_run(Path(run), best)
+    source = generators_of_run(run, best)
     sampler = source.trained.sampler
     sampler = networks.merged_sampler(source, sampler) if isinstance(sampler, Sampler) else sampler
     files, described = _parts(source, sampler)
@@ -258,7 +263,7 @@ def _parts(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[st
 
 def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mapping[str, Json]) -> dict[str, Json]:
     """The contents of card.json; described: what it says of the generators alone."""
-    experiment = source.federation.experiment
+    experiment = source.recorded.experiment({})
     trained = source.trained
     privacy = model_guarantee(StoredRun(source.recorded.folder).privacy)
     table = None if trained.schema is None else trained.schema.record() | ({"rows_left_out": 0} if privacy else {})

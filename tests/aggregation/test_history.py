@@ -88,12 +88,10 @@ def with_a_long_update(common, noise, count=12, seed=3):
 
 
 @pytest.mark.parametrize(
-    ("noise", "earlier_form", "is_excluded"),
-    [(3, False, False), (3, True, True), (9, False, True)],
-    ids=["nine times the steps", "the same in the earlier form", "nine times the update"],
+    ("noise", "is_excluded"), [(3, False), (9, True)], ids=["nine times the steps", "nine times the update"]
 )
-def test_a_long_update_is_excluded_unless_more_steps_explain_it(noise, earlier_form, is_excluded):
-    result = last_result(History(inner=Mean(), earlier_form=earlier_form), with_a_long_update(9, noise))
+def test_a_long_update_is_excluded_unless_more_steps_explain_it(noise, is_excluded):
+    result = last_result(History(inner=Mean()), with_a_long_update(9, noise))
     assert (result.coefficients == 0).tolist() == [is_excluded] + [False] * (N - 1)
 
 
@@ -107,8 +105,8 @@ def test_two_clients_with_similar_innovations_are_no_copies():
     def similar(rows, noise):
         return rows[:F] + 1.5 * noise[0]
 
-    for earlier_form, excluded in ((True, F), (False, 0)):
-        result = last_result(History(inner=Mean(), earlier_form=earlier_form), rounds(similar))
+    for group, excluded in ((2, F), (3, 0)):
+        result = last_result(History(inner=Mean(), group=group), rounds(similar))
         assert (result.coefficients[:F] == 0).sum() == excluded
 
 

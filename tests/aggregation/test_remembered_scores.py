@@ -56,7 +56,7 @@ def test_history_averages_each_clients_scores_over_its_window():
 def test_a_score_is_anomalous_only_above_its_margin(kind, margin):
     scores = np.zeros((7, 5))
     scores[:, kind] = 0.3 + margin * np.array([-3, -0.2, -0.1, 0, 0.1, 0.99, 1.01])
-    assert anomalies(scores, 1.7, earlier_form=False)[:, kind] == pytest.approx([0] * 6 + [1.01 / 0.2])
+    assert anomalies(scores, 1.7)[:, kind] == pytest.approx([0] * 6 + [1.01 / 0.2])
 
 
 @pytest.mark.parametrize(
@@ -69,6 +69,7 @@ def test_history_suspects_up_to_f_clients_above_its_threshold_after_three_rounds
         "history.clients": torch.arange(7),
         "history.scores": scores,
         "history.counts": torch.full((7, 5), rounds),
+        "history.large": torch.zeros(7, dtype=torch.bool),
     }
     assert History(inner=Mean(), threshold=threshold).suspects(memory, Context.of_rows(scores, f)).tolist() == suspects
 

@@ -89,7 +89,7 @@ def test_the_largest_client_is_kept(training, tmp_path):
 
 
 def test_a_note_names_an_honest_client_that_is_often_excluded(tmp_path):
-    result = run(unequal({"name": "auto", "version": 2}), tmp_path)
+    result = run(unequal({"name": "voices", "far": 3.0}), tmp_path)
     client = largest_client(result)
     (note,) = exclusion_notes(result)
     assert not missing(note, f"client {client} in {exclusions(result)[client]} of its {ROUNDS}", "training.steps")

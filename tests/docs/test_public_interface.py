@@ -18,7 +18,7 @@ def test_examples_import_only_documented_modules():
 
 
 def public_functions():
-    for name in set(fedgen.__all__) - {"__version__", "judge"}:
+    for name in set(fedgen.__all__) - {"__version__"}:
         value = getattr(fedgen, name)
         if not inspect.isclass(value):
             yield name, value

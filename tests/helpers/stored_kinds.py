@@ -89,7 +89,7 @@ def write_sites(folder: Path) -> None:
     """A run of three participants, of whom the folder of the first is kept."""
     import sites
 
-    from fedgen.sites.server import participation
+    from fedgen.plugins.sites.server import participation
 
     home = folder / "hospitals"
     home.mkdir()

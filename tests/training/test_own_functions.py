@@ -153,9 +153,9 @@ def test_a_kept_optimiser_starts_each_parameter_at_its_first_gradient(run_in):
     assert_same_state(result.model(), net)
 
 
-def test_the_earlier_behaviour_decays_it_with_a_note(run_in):
+def test_a_built_in_optimiser_decays_it_with_a_note(run_in):
     net = Heads(routes=False)
-    result = run_in(experiment_of(net, CLIENTS, TEST, training={"optimizer": decaying, "skip_unused": False}))
+    result = run_in(experiment_of(net, CLIENTS, TEST, training={"optimizer": {"name": "sgd", "weight_decay": 0.5}}))
     assert (result.model().heads[1].weight - net.heads[1].weight).abs().max() > 0.01
     assert "weight decay" in notes_of(result)
 

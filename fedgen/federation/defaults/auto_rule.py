@@ -1,11 +1,8 @@
-"""Expands `aggregation.rule = "auto"`, in each of its versions, into the settings that it stands for.
+"""Expands `aggregation.rule = "auto"` into the settings that it stands for.
 
 The rule is always `voices`, which ignores distant updates. Where they help, two wrappers are added: `history` on the
 server, which also uses each client's earlier updates, and `worker_momentum` on the clients, which averages out sampling
 noise.
-
-Version 2 is more lenient towards clients with unusual data, and version 3 also towards clients that take different
-numbers of steps, whose honest updates differ in length. Earlier versions stay, so that stored runs keep their results.
 
 Two alternatives did worse. Comparing updates layer by layer finds no backdoors, because honest clients can be further
 from the median than the attackers in every layer. Weighted Flag learns much more slowly from non-IID data.
@@ -18,20 +15,22 @@ from fedgen.basics.json_types import Table
 from fedgen.settings.choice import Choice, format_value
 from fedgen.settings.experiment import Experiment, with_values
 
+VERSION = 3
+"""What runs record, so that a result says which form of the rule it has. It rises whenever the expansion changes."""
+
 
 def expand_auto_rule(experiment: Experiment) -> Experiment:
     """Expand `aggregation.rule = "auto"` into a rule, wrappers and f, by default a quarter of the cohort."""
     section = experiment.aggregation
     if section.rule.name != "auto":
         return experiment
-    version = section.rule.params["version"]
     method_wrappers: list[Choice | Table] = [*experiment.training.wrappers]
     if gains_by_momentum(experiment):
-        method_wrappers.append(_momentum_settings(experiment, version))
+        method_wrappers.append(_momentum_settings(experiment))
     rule_wrappers: list[Choice | Table] = [*section.wrappers]
     if gains_by_history(experiment):
-        rule_wrappers.append(_history_settings(experiment, version))
-    aggregation: Table = {"rule": _voices_settings(experiment, version), "wrappers": rule_wrappers}
+        rule_wrappers.append(_history_settings(experiment))
+    aggregation: Table = {"rule": _voices_settings(experiment), "wrappers": rule_wrappers}
     if not experiment.merges_models:  # in gossip, f depends on the graph instead
         aggregation["f"] = section.f or default_f_of_auto_rule(experiment.cohort_size)
     return with_values(experiment, training={"wrappers": method_wrappers}, aggregation=aggregation)
@@ -44,35 +43,34 @@ def complete_learned_weights(experiment: Experiment) -> Experiment:
         return experiment
     aggregation: Table = {}
     if gains_by_history(experiment):
-        aggregation["wrappers"] = [*section.wrappers, _history_settings(experiment, version=3)]
+        aggregation["wrappers"] = [*section.wrappers, _history_settings(experiment)]
     if section.has_default_f:
         aggregation["f"] = default_f_of_auto_rule(experiment.cohort_size)
     return with_values(experiment, aggregation=aggregation)
 
 
-def _voices_settings(experiment: Experiment, version: int) -> Table:
+def _voices_settings(experiment: Experiment) -> Table:
     distance_limit = experiment.aggregation.rule.params["far"]
     settings: Table = {"name": "voices", "far": distance_limit}
-    if version >= 2 and gains_by_history(experiment):
+    if gains_by_history(experiment):
         settings["radius"] = 2.0  # which spares clients with unusual data; without `history`, it must be stricter
-    if version >= 3 and steps_may_differ(experiment):
+    if steps_may_differ(experiment):
         settings["spare_aligned"] = True  # keeps a distant update if its direction agrees with the others
         if is_plain_fedavg(experiment):
             settings["rescale"] = True  # as if all updates had the (f + 1)-th largest norm
     return settings
 
 
-def _history_settings(experiment: Experiment, version: int) -> Table:
-    smallest_suspected_group = 2 if version == 1 else 3
-    settings: Table = {"name": "history", "group": smallest_suspected_group, "earlier_form": version < 3}
-    if version >= 3 and steps_may_differ(experiment):
+def _history_settings(experiment: Experiment) -> Table:
+    settings: Table = {"name": "history"}
+    if steps_may_differ(experiment):
         settings["tolerance"] = 2.5  # up to this multiple of the median deviation, a client is never suspected
     return settings
 
 
-def _momentum_settings(experiment: Experiment, version: int) -> Table:
+def _momentum_settings(experiment: Experiment) -> Table:
     settings: Table = {"name": "worker_momentum"}
-    if version >= 3 and steps_may_differ(experiment) and is_plain_fedavg(experiment):
+    if steps_may_differ(experiment) and is_plain_fedavg(experiment):
         settings["beta"] = 0.5  # an epoch leaves little sampling noise, and a longer average delays training
     return settings
 
@@ -90,7 +88,7 @@ def describe_auto(asked: Experiment, resolved: Experiment) -> str:
     rule = " in ".join(map(_with_parameters, (section.rule, *section.wrappers)))
     added_wrappers = resolved.training.wrappers[len(asked.training.wrappers) :]
     momentum = "".join(f", and clients have {_with_parameters(wrapper)}" for wrapper in added_wrappers)
-    return f"version {asked.aggregation.rule.params['version']}: {rule} with f = {section.f}{momentum}"
+    return f"version {VERSION}: {rule} with f = {section.f}{momentum}"
 
 
 def _with_parameters(part: Choice) -> str:

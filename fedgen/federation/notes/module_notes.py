@@ -124,8 +124,7 @@ def _weight_decay_note(federation: Federation) -> str:
     experiment = federation.experiment
     names = federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
-    skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
-    decays_unused = not skips and bool(getattr(optimizer, "weight_decay", 0))
+    decays_unused = not isinstance(optimizer, TorchOptimizer) and bool(getattr(optimizer, "weight_decay", 0))
     if experiment.training.fit or not names or not decays_unused:
         return ""
     return Topic.UNTRAINED.warning(

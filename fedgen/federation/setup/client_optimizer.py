@@ -24,7 +24,6 @@ def client_optimizer(experiment: Experiment, model: Model, engine: str) -> Optim
         return optimizer
     if engine == "reference":
         raise SettingError(f"training.engine 'reference' takes only built-in optimisers, not {name!r}; use 'auto'")
-    optimizer = replace(optimizer, skips_unused=training.skip_unused)
     fit_optimizer = partial(_fit_to_model, optimizer, name, model)
     try:
         return fit_optimizer(takes_steps=training.fit is None)

@@ -73,8 +73,7 @@ def finish_gossip_round(
     """
     round = session.run_state.round
     counted = presence.counted_peers(session.federation, round)
-    had_merged_before = session.run_state.schedule.get(HAS_MERGED, round > 0)  # versions up to 0.4 stored no flag
-    has_ever_merged = message_counts.merged > 0 or bool(had_merged_before)
+    has_ever_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, False))
     client_metrics = average_training_metrics(session, trained.reports, weighted=False)
     # The rule's diagnostics, such as the factors of variance correction.
     diagnostics = average_diagnostics(session.peer_storage, counted, merged.diagnostics)

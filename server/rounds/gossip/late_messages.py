@@ -10,7 +10,6 @@ import torch
 from fedgen.clients.gossip.training import Messages
 from fedgen.machine.lazy_imports import sparse
 from fedgen.network.topology.graph import Matrix, entries, list_edges
-from fedgen.network.topology.round_graphs import GossipNetwork
 from fedgen.parameters import Array, Tensors
 
 
@@ -45,16 +44,9 @@ class LateMessages:
         }
 
     @classmethod
-    def from_tensors(cls, tensors: Tensors, device: torch.device, network: GossipNetwork, round: int) -> LateMessages:
-        """Rebuild the late messages of this round from the result of `to_tensors`, which must not be empty."""
-        edges = tensors["edges"].numpy()
-        messages = Messages.from_tensors(tensors, device)
-        if "mixing_weights" in tensors:
-            return cls(edges, tensors["mixing_weights"].numpy(), messages)
-        # Checkpoints up to version 0.4 lack the weights.
-        receivers, message_indices = edges.T
-        mixing_weights = entries(network.weights(round), receivers, messages.senders[message_indices])
-        return cls(edges, mixing_weights, messages)
+    def from_tensors(cls, tensors: Tensors, device: torch.device) -> LateMessages:
+        """Rebuild the late messages from the result of `to_tensors`, which must not be empty."""
+        return cls(tensors["edges"].numpy(), tensors["mixing_weights"].numpy(), Messages.from_tensors(tensors, device))
 
     def append_to(self, current: Messages, inbox_weights: Matrix, is_absent: Array) -> tuple[Messages, Matrix]:
         """Add the late messages to the next round's.

@@ -199,8 +199,7 @@ def _add_late_messages(
     stored = session.run_state.loop_state
     if not stored:
         return messages, inbox_weights
-    late = LateMessages.from_tensors(stored, device, session.federation.network, session.run_state.round - 1)
-    return late.append_to(messages, inbox_weights, is_absent)
+    return LateMessages.from_tensors(stored, device).append_to(messages, inbox_weights, is_absent)
 
 
 def _log_if_skipped(

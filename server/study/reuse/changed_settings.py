@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedgen.migrations import apply_history
+from fedgen.migrations.retired import without_retired
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.reuse.stored_settings import nest_settings
 from fedgen.settings.experiment import Experiment
@@ -15,7 +16,7 @@ def changed_common_settings(stored: Mapping[str, object], experiment: Experiment
 
     Differences that come only from a new version of fedgen are left out.
     """
-    old_tables = apply_history.with_equivalent_defaults(nest_settings(stored))
+    old_tables = apply_history.with_equivalent_defaults(without_retired(nest_settings(stored)))
     new_tables = apply_history.with_equivalent_defaults(experiment.model_dump(mode="json"))
     unknown_to_old_version = apply_history.absent_settings(old_tables)
 

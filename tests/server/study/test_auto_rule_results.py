@@ -33,12 +33,12 @@ def test_an_export_describes_the_auto_rule(result, tmp_path):
 
 
 @pytest.mark.extra
-def test_every_table_of_a_sweep_describes_each_version_of_the_auto_rule(tiny, tmp_path):
-    rules = ["mean", "auto", {"name": "auto", "version": 2}]
+def test_every_table_of_a_sweep_describes_the_auto_rule(tiny, tmp_path):
+    rules = ["mean", "auto"]
     study = fedgen.sweep(tiny(federation=EVERYONE), grid={"aggregation.rule": rules}, out=tmp_path, runs_at_once=1)
     names = ("table.txt", "table.md", "table.csv", "runs.csv", "paper.tex", "compare.html")
     for text in (str(study), *((tmp_path / name).read_text() for name in names)):
-        assert not missing(text, "version 2", *MEANING)
+        assert not missing(text, *MEANING)
 
 
 @pytest.mark.extra

@@ -40,7 +40,6 @@ from fedgen.server.rounds.gossip.asynchronous.state import (
     SENT_TICK,
     TickState,
     make_zero_table,
-    upgrade_tick_state,
 )
 from fedgen.server.rounds.gossip.finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.gossip.loop import Gossip
@@ -157,7 +156,7 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
     federation = session.federation
     stored = session.run_state.loop_state
     if stored:
-        return TickState.from_tensors(upgrade_tick_state(stored, federation), broadcast.start.device)
+        return TickState.from_tensors(stored, broadcast.start.device)
     peer_count, model_size = broadcast.start.shape
     message_layout = federation.sent_layout(broadcast.reply_layout)
     # A rule such as Delta-Sum sends the peer's local update after its model. For other rules, this size is 0.

@@ -20,8 +20,6 @@ from torch import Tensor
 from fedgen.clients.gossip.training import Messages
 from fedgen.clients.remote_tensors import move_tensor
 from fedgen.clients.sharded_tables import Sharded, replace_rows
-from fedgen.federation.components import Components
-from fedgen.network.topology.graph import entries
 from fedgen.parameters import Array, Tensors
 
 DELIVERY_COLUMNS = 6
@@ -144,26 +142,6 @@ class TickState:
             return self
         zeros = make_zero_table(self.local_updates, len(peers), self.local_updates.shape[1])
         return replace(self, local_updates=replace_rows(self.local_updates, torch.from_numpy(peers), zeros))
-
-
-def upgrade_tick_state(tensors: Tensors, federation: Components) -> Tensors:
-    """Add what the checkpoints up to version 0.4 lack: the weights and sizes of deliveries, and the silent peers."""
-    if "mixing_weights" in tensors:
-        return tensors
-    deliveries = tensors["deliveries"].numpy()
-    weights = np.empty(len(deliveries))
-    for tick in np.unique(deliveries[:, SENT_TICK]).tolist():
-        is_of_tick = deliveries[:, SENT_TICK] == tick
-        sent = deliveries[is_of_tick]
-        weights[is_of_tick] = entries(federation.network.weights(tick), sent[:, RECEIVER], sent[:, SENDER])
-    models = tensors["models"]
-    # These versions counted a compressed message when it was sent.
-    size = 0 if federation.experiment.compresses else models.shape[1] * models.itemsize
-    return tensors | {
-        "deliveries": torch.from_numpy(np.column_stack([deliveries, np.full(len(deliveries), size)])),
-        "mixing_weights": torch.from_numpy(weights),
-        "is_silent": torch.zeros(len(tensors["due"]), dtype=torch.bool),
-    }
 
 
 def make_zero_table(like: Tensor, rows: int, size: int) -> Tensor:
