@@ -183,7 +183,7 @@ def test_built_in_models_and_stored_runs_keep_their_numbering(net, reading):
 def test_a_file_is_renumbered_and_the_summary_says_how(tmp_path):
     np.savez(tmp_path / "data.npz", x_train=X.numpy(), y_train=labelled(1, 2, 4).numpy())
     data = {"dataset": {"name": "features", "path": str(tmp_path / "data.npz")}}
-    assert "outputs: 1, 2, 4" in summarise_data(Federation(Experiment(data=data | {"clients": 2}, model=linear(5))))[2]
+    assert "from 0: 1, 2, 4" in summarise_data(Federation(Experiment(data=data | {"clients": 2}, model=linear(5))))[2]
 
 
 def test_runs_that_share_data_get_the_labels_of_their_own_model():
