@@ -93,7 +93,7 @@ def test_a_training_function_runs_on_a_gpu(on_both):
     ("tables", "message"),
     [
         ({"training": {"fit": two_arguments}}, r"function of \(model, loader, context\)"),
-        ({"training": {"fit": "absent:fit"}}, "cannot be imported"),
+        ({"training": {"fit": "absent:fit"}}, "cannot be imported.*install its package"),
         ({"training": {"fit": plain, "method": "scaffold"}}, 'set training.method = "sgd"'),
         ({"training": {"fit": plain, "method": "fedbn"}}, 'set training.method = "sgd"'),
         ({"training": {"fit": plain, "method": "fedrep"}}, 'set training.method = "sgd"'),
