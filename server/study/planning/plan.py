@@ -19,7 +19,7 @@ from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
 from fedgen.server.store.moved_project import Paths
 from fedgen.server.study.planning.conditions import Point, Tables, check_conditions, check_labels
-from fedgen.server.study.planning.points import enumerate_points
+from fedgen.server.study.planning.points import check_point_count, enumerate_points, has_too_many_points
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.planning.swept_names import with_own_parameters
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
@@ -102,6 +102,8 @@ def precheck_sweep(tables: Tables, source: str) -> None:
     if has_conditions and _has_valid_names(base, source):
         return
     without_seeds = sweep.model_copy(update={"seeds": None})
+    if has_too_many_points(without_seeds):  # whether it is refused depends on the study's folder
+        return
     named_points = _name_points(list(enumerate_points(without_seeds, base)), without_seeds)
     errors = _PointErrors(source)
     for name, point in named_points:
@@ -147,6 +149,7 @@ class _PointErrors:
 
 def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:
     """Return the name and the experiment of a sweep's first run, without checking the others."""
+    check_point_count(sweep, source)
     common = _with_defaults(tables, source)
     point = next(enumerate_points(sweep, common), None)
     if point is None:

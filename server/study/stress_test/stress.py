@@ -32,6 +32,7 @@ from fedgen.server.store import file_names
 from fedgen.server.study.execution.concurrency import AtOnce
 from fedgen.server.study.planning.colliding_objects import tell_apart
 from fedgen.server.study.planning.inputs import read_tables
+from fedgen.server.study.planning.points import check_point_count
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.progress import study_view
 from fedgen.server.study.reuse.matching import StoredRuns
@@ -222,7 +223,9 @@ def _apply_request(tables: Table, source: str, request: StressRequest) -> Experi
 def _list_seeds(request: StressRequest, experiment: Experiment, source: str) -> list[int]:
     """Return the distinct seeds of the test, which are validated like those of a sweep."""
     written = list(request.seeds) if isinstance(request.seeds, Sequence) else request.seeds
-    seeds = parse_sweep({"seeds": written}, source).seeds or [experiment.experiment.seed]
+    sweep = parse_sweep({"seeds": written}, source)
+    check_point_count(sweep, source)
+    seeds = sweep.seeds or [experiment.experiment.seed]
     if isinstance(seeds, int):
         return list(range(seeds))
     return list(dict.fromkeys(seeds))

@@ -1,14 +1,17 @@
 """Impossible sizes are refused before anything is built, but only in new runs and studies."""
 
+import errno
 from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
 
 import fedgen
 from fedgen import SettingError
 from fedgen.network.topology.base import Topology
 from fedgen.registry import build
+from fedgen.server.cli import main
 from fedgen.server.run import size_limits
 from fedgen.server.study.planning import points
 
@@ -99,3 +102,32 @@ def test_a_stored_study_beyond_the_limit_continues(tiny, tmp_path, monkeypatch):
     assert len(fedgen.sweep(tiny(), out=tmp_path / "study", **options).runs) == 2
     with pytest.raises(SettingError, match="2 combinations"):
         fedgen.sweep(tiny(), out=tmp_path / "new", **options)
+
+
+@pytest.mark.parametrize("command", ["run", "sweep", "stress"])
+def test_the_commands_refuse_too_many_seeds(tmp_path, capsys, command):
+    file = tmp_path / "experiment.toml"
+    file.write_text("" if command == "stress" else "sweep.seeds = 1_000_000_000")
+    options = ["--seeds", "1000000000"] if command == "stress" else []
+    assert main([command, str(file), "--out", str(tmp_path / "out"), *options]) == 2
+    assert "1,000,000,000 combinations" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        MemoryError(),
+        OSError(errno.ENOMEM, "Cannot allocate memory"),
+        RuntimeError("DefaultCPUAllocator: can't allocate memory"),
+        torch.OutOfMemoryError("CUDA out of memory."),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_running_out_of_memory_is_not_called_a_bug(tmp_path, capsys, error):
+    (tmp_path / "experiment.toml").write_text("")
+    with patch("fedgen.server.run.loop_choice.check_size", side_effect=error):
+        assert main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "out")]) == 1
+    shown = capsys.readouterr().err
+    assert "memory" in shown
+    assert "a bug" not in shown
+    assert "Traceback" not in shown
