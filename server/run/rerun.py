@@ -14,6 +14,7 @@ from fedgen.server.run.loop_choice import deployment_of, loop_of
 from fedgen.server.run.result import Result
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.code_changes import compare_samples
+from fedgen.server.run.resuming.data_files import check_data_files
 from fedgen.server.run.resuming.given_objects import changes_in, substitutes_for
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, finished_error
 from fedgen.server.run.resuming.run_record import Recorded
@@ -68,4 +69,5 @@ def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[War
             federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
         recorded.check(federation)
         changes |= compare_samples(recorded.environment["data"], federation.dataset)
+        changes |= check_data_files(recorded.folder, experiment, federation.dataset)
     return changes.warnings()

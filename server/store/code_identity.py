@@ -138,6 +138,8 @@ class CodeIdentity:
         unknown: The inputs that cannot be hashed.
         parses_command_line: Whether the code reads `arguments` itself.
         found_files: The files of `inputs`, and those named like credentials, with their sizes and times.
+        moved_files: {name in a stored run's `inputs`: name in its own}, for the files of data that have moved.
+        has_all_samples: Whether that run has hashed all its samples, which then decide on such a move.
     """
 
     files: Sources = field(default_factory=dict)
@@ -158,6 +160,8 @@ class CodeIdentity:
     unknown: frozenset[str] = frozenset()
     parses_command_line: bool = False
     found_files: WatchedFiles | None = None
+    moved_files: Mapping[str, str] = field(default_factory=dict)
+    has_all_samples: bool = False
 
     @classmethod
     def read(cls, environment: Mapping[str, Any], folder: Path) -> CodeIdentity:
@@ -209,7 +213,9 @@ class CodeIdentity:
             unrecorded = self._unrecorded_inputs(other, other.inputs)
             unknown = frozenset(f"an earlier version did not record {name}" for name in unrecorded)
             return CodeChanges(unknown=unknown, guesses=frozenset(newer))
-        files, guesses = self.inputs.changed_files(other.inputs)
+        files, guesses = self.inputs.renamed(other.moved_files).changed_files(other.inputs)
+        if other.has_all_samples:
+            files, guesses = (names.difference(other.moved_files.values()) for names in (files, guesses))
         if self.interrupted is not None:  # it may have been killed before it could record what it wrote
             guesses |= {name for name in files & times.keys() if times[name] <= self.interrupted}
             files -= guesses

@@ -1,7 +1,8 @@
 """Finds the files of a run whose project folder has been moved or copied, or mounted again in another pod.
 
 It also recognises the settings that name the same data by another absolute path, as in a job's scratch folder. Such a
-change is allowed wherever the contents are then compared with a run's hashes. `tables` are nested settings.
+change is allowed wherever all that was read is then compared with a run's hashes (`server/run/resuming/data_files.py`).
+`tables` are nested settings.
 """
 
 from __future__ import annotations
@@ -32,6 +33,11 @@ INPUT_FILES = (
     "model.weights",
     "virtual_time.trace",
     "gossip.topology.path",
+)
+
+PATH_IN_OBJECT = (
+    "a path inside a lambda or partial cannot move, so keep the first one, as with a link; in a new run, "
+    'write dataset = {"name": function, "path": path}'
 )
 
 Paths = str | tuple[str, ...]
@@ -134,6 +140,12 @@ def find_moves(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, P
     """Return {dotted key: its value `now`} of the paths that have moved."""
     earlier = texts_in(before)
     return {key: value for key, value in texts_in(now).items() if key in earlier and is_move(earlier[key], value)}
+
+
+def moved_paths(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return (old, new) for each path of the settings that `find_moves` finds."""
+    earlier, moves = texts_in(before), find_moves(before, now)
+    return [pair for key in moves for pair in zip(as_tuple(earlier[key]), as_tuple(moves[key]), strict=True)]
 
 
 def with_paths(value: Any, moves: Mapping[str, Paths], key: str = "") -> Any:

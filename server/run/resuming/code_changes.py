@@ -47,8 +47,9 @@ from fedgen.server.store.code_identity import (
     CodeIdentity,
 )
 from fedgen.server.store.library_patches import patched_values, script_file
-from fedgen.server.store.moved_project import Move, move_of
+from fedgen.server.store.moved_project import Move, move_of, moved_paths
 from fedgen.server.store.named_inputs import NamedInputs
+from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.used_code import UsedCode, short_hash
 from fedgen.settings.experiment import Experiment
 
@@ -151,7 +152,7 @@ class CurrentCode:
             **self._variable_fields(code.components, folder, like),
             packages=self._read_versions(imported | own_sources.named_modules(experiment)),
         )
-        identity = self._with_named_inputs(identity, code, folder, like)
+        identity = self._with_named_inputs(identity, experiment, folder, like)
         if like is None:
             return identity
         if any(objects.is_reference(name) and not objects.lookup(name) for name in (*code.components, *code.data)):
@@ -164,14 +165,21 @@ class CurrentCode:
         return replace(identity, files=identity.files | others)
 
     def _with_named_inputs(
-        self, identity: CodeIdentity, code: CustomCode, folder: Path, like: CodeIdentity | None
+        self, identity: CodeIdentity, experiment: Experiment, folder: Path, like: CodeIdentity | None
     ) -> CodeIdentity:
         """Add the files and environment variables that the code names, and describe what it reads besides."""
+        code = CustomCode.of(experiment)
         if not code.components:
             return replace(identity, inputs=NamedInputs())
         inputs = self._read_inputs(code, folder.resolve().parent)
         variables = self._read_variables(code.components, None, frozenset())
-        record = inputs.like(like.inputs) if like and like.inputs else inputs.record
+        record, moved_files, has_all_samples = inputs.record, {}, False
+        if like and like.inputs and like.inputs.files.keys() != record.files.keys():
+            stored = StoredRun(folder)
+            moved_files = inputs.moved_files(like.inputs, moved_paths(stored.config, experiment.model_dump()))
+            has_all_samples = not experiment.training.compute_loss or ALL_SAMPLES in stored.environment["data"]
+        if like and like.inputs:
+            record = inputs.like(like.inputs.renamed(moved_files))
         unknown = identity.unknown | inputs.describe_crowded(record.written)
         if not inputs.names_any_file:
             unknown |= variables.file_reads
@@ -182,6 +190,8 @@ class CurrentCode:
             unknown=unknown,
             parses_command_line=self._read_mentions(code).parses_command_line,
             found_files=inputs.found,
+            moved_files=moved_files,
+            has_all_samples=has_all_samples,
         )
 
     def _hash_inputs(self, code: CustomCode, runs_folder: Path) -> CurrentInputs:

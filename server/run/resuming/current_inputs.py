@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from glob import has_magic
+from itertools import takewhile
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -87,6 +90,22 @@ class CurrentInputs:
         crowded = {pattern for pattern, count in counts.items() if count > FEW_FILES} - set(written.values())
         return {f"{pattern or 'it'} names more than {FEW_FILES} files" for pattern in crowded}
 
+    def moved_files(self, before: NamedInputs, moves: Iterable[tuple[str, str]]) -> dict[str, str]:
+        """Return {recorded name: present name} of the files below the (old, new) paths of moved data.
+
+        A file that the code still names at its old path has not moved.
+        """
+        # A recorded name ends like the old path, but may be relative, or have a placeholder such as "<temporary>".
+        by_ending = {name.rpartition(">/")[2]: name for name in before.files}
+        names = {}
+        for old, new in ((_fixed_part(old), _fixed_part(new).absolute()) for old, new in moves):
+            for name, path in self.found.paths.items():
+                if path.is_relative_to(new):
+                    earlier = old / path.relative_to(new)
+                    endings = (Path(*earlier.parts[start:]).as_posix() for start in range(len(earlier.parts)))
+                    names[next(filter(None, map(by_ending.get, endings)), name)] = name
+        return {old: new for old, new in names.items() if old == new or old not in self.record.files}
+
     def like(self, before: NamedInputs) -> NamedInputs:
         """Add what a stored run has read and written, and its files that still exist but are no longer found."""
         paths = {name: self.found.search.locate(name) for name in before.files.keys() - self.record.files.keys()}
@@ -97,6 +116,11 @@ class CurrentInputs:
             raise Unavailable(f"{forbidden}, which the run has read, cannot be read now; let this user read it")
         patterns = {**self.record.patterns, **patterns}
         return replace(self.record, files=files, patterns=patterns, written=before.written, read=before.read)
+
+
+def _fixed_part(pattern: str) -> Path:
+    """Return a path up to its first wildcard."""
+    return Path(*takewhile(lambda part: not has_magic(part), Path(os.path.expanduser(pattern)).parts))
 
 
 def _hash(path: Path) -> str:

@@ -21,7 +21,7 @@ from fedgen.server.run.resuming.object_values import find_changed_objects
 from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
-from fedgen.server.store.moved_project import as_overrides, find_moves
+from fedgen.server.store.moved_project import DATASET, PATH_IN_OBJECT, as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, parse_experiment
 
@@ -118,6 +118,8 @@ def changes_in(
     key, why = refused[0], ""
     if key == "data.partition.lists" and stored.data.legacy_order:
         why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"
+    elif key.startswith(DATASET) and any(objects.references_in([changes[key], begun.get(key)])):
+        why = f"; {PATH_IN_OBJECT}"
     elif any(objects.references_in([changes[key], begun.get(key)])):
         why = (
             "; an object counts by its code, the variables that it reads, its data and its initial weights, so call "

@@ -132,12 +132,12 @@ class FileSearch:
             return []
         if any(os.path.exists(top / marker) for marker in NO_PROJECT):
             return [top / MODEL]  # which is what code loads from the folder of an earlier run
-        files = list(islice(_files_below(top), FEW_FILES + 1))
+        files = list(islice(files_below(top), FEW_FILES + 1))
         is_package = any(file.suffix == ".py" for file in files) and not os.path.exists(top / "config.json")
         return [] if is_package else files
 
 
-def _files_below(top: Path) -> Iterator[Path]:
+def files_below(top: Path) -> Iterator[Path]:
     """Yield the files of a folder, except hidden ones, logs, and those of runs."""
     for folder, subfolders, names in os.walk(top):
         if not set(names).isdisjoint(NO_PROJECT):

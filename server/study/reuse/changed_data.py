@@ -24,6 +24,7 @@ from fedgen.server.migrations.corrections import dataset_as_begun
 from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
+from fedgen.server.run.resuming.data_files import DATA_FILES, compare_data_files
 from fedgen.server.run.resuming.embedded_samples import embeds_same_samples
 from fedgen.server.run.resuming.moved_experiment import at_paths_of
 from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
@@ -47,7 +48,8 @@ class DataCheck:
         """Say what has changed since the stored run began, or return ""."""
         keys = ("dataset", "partition.name", "standardise", "standardise_images")
         settings = [get(stored.config, f"data.{key}") for key in keys]
-        hashes = [get(stored.environment, key) for key in ("data.sha256", f"data.{ALL_SAMPLES}", "pretrained.models")]
+        hashed = ("data.sha256", f"data.{ALL_SAMPLES}", DATA_FILES, "pretrained.models")
+        hashes = [get(stored.environment, key) for key in hashed]
         key = json.dumps([settings, hashes, run.experiment.runtime.data_dir], default=str)
         if key not in self._changes_by_data:
             self._changes_by_data[key] = self._compare_samples_and_weights(run.experiment, stored)
@@ -71,7 +73,9 @@ class DataCheck:
         dataset, changes = _compare_samples(experiment, planned, stored)
         self.unknown |= changes.unknown
         if not changes.changed:
-            return _describe_other_order(experiment, dataset, stored.folder)
+            reason, unchecked = compare_data_files(stored, experiment, dataset)
+            self.unknown |= unchecked.unknown | {f"{path} has changed" for path in unchecked.guesses}
+            return reason or _describe_other_order(experiment, dataset, stored.folder)
         recorded_hash = stored.environment["data"]["sha256"]
         has_other_hash = recorded_hash != dataset.sha256  # that of custom samples covers only some of them
         if has_other_hash and recorded_hash in _hashes_of_earlier_readers(experiment, stored.folder):

@@ -12,6 +12,7 @@ from pathlib import PurePath
 
 from fedgen.errors import SettingError
 from fedgen.files.shared.outages import raise_if_unreadable
+from fedgen.server.run.resuming.code_changes import CurrentCode
 from fedgen.server.run.resuming.moved_experiment import at_paths
 from fedgen.server.store import own_sources
 from fedgen.server.store.moved_project import Paths, as_tuple, is_move, texts_in, with_paths
@@ -44,14 +45,13 @@ class StudyMoves:
             return cls()
 
         begun = {frozenset(stored[folder.name].items()): folder for folder in begun_folders(index)}
-        confirmed, refuted = set[Setting](), set[Setting]()
+        confirmed = set[Setting]()
         for settings, run in runs.items():
             as_stored = frozenset((key, pairs.get((key, value), value)) for key, value in settings)
-            if as_stored != settings and as_stored in begun:
-                has_same_data = _has_same_data(run, StoredRun(begun[as_stored]))
-                (confirmed if has_same_data else refuted).update(settings)
+            if as_stored != settings and as_stored in begun and _has_same_data(run, StoredRun(begun[as_stored])):
+                confirmed.update(settings)
         # Rows may share a file, such as the test set, which has moved even if the other files of one row have changed.
-        return cls({setting: path for setting, path in pairs.items() if setting not in refuted - confirmed})
+        return cls({setting: path for setting, path in pairs.items() if setting in confirmed})
 
     def as_stored(self, run: PlannedRun) -> PlannedRun:
         """Give a run the paths of the index. `at_present_paths` reverses that."""
@@ -119,9 +119,11 @@ def _has_same_data(run: PlannedRun, stored: StoredRun) -> bool:
     if run.experiment.data.dataset.name == "app":  # it loads its data itself, so they have no hash
         return False
     try:
-        for key, file in own_sources.input_files(run.experiment):
-            if key in stored.code.files and stored.code.files[key]["sha256"] != own_sources.hash_file(file)["sha256"]:
-                return False
+        current = CurrentCode()
+        now = current.with_input_files(current.identity(run.experiment, stored.folder, stored.code), run.experiment)
+        inputs = [now.files[key]["file"] for key in own_sources.input_settings(run.experiment)]
+        if not stored.code.changes_to(now).files.isdisjoint([*inputs, *now.moved_files.values()]):
+            return False
         return not DataCheck(since="the study began").describe_change(run, stored)
     except SettingError as error:
         raise_if_unreadable(error)

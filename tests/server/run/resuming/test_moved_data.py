@@ -3,9 +3,15 @@
 import json
 import random
 import shutil
+import tempfile
+from functools import partial
+from pathlib import Path
+from warnings import catch_warnings
 
 import pytest
+import torch
 from studies import play_here
+from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, resume, run, sweep
 from fedgen.server.cli import main
@@ -152,3 +158,170 @@ def test_the_parts_of_a_job_array_keep_their_runs_in_other_scratch_folders(tmp_p
     runs = read_runs([tmp_path / "study"])
     assert sorted(each.config["experiment"]["seed"] for each in runs) == [*range(5)]
     assert {each.config["data"]["dataset"]["path"] for each in runs} == {str(tmp_path / job / "a.csv") for job in jobs}
+
+
+SCHEMA = """label = "state"
+[columns]
+a = {{ type = "number", range = [-9, {high}] }}
+b = {{ type = "number", range = [-9, 9] }}
+state = {{ type = "category", categories = ["sound", "worn"] }}
+"""
+
+
+def with_schema(home, name, high, comment=""):
+    (home / name).write_text(comment + SCHEMA.format(high=high))
+    dataset = {"name": "table", "path": write_rows(home / "a.csv"), "schema": str(home / name)}
+    return experiment_at("unused.csv").replace(data={"dataset": dataset, "standardise": False})
+
+
+def call(how, experiment, out):
+    """Call a run or a study again, and return the warnings."""
+    if how == "study":
+        with catch_warnings(record=True, action="always") as caught:
+            sweep(experiment, seeds=1, out=out, progress=False)
+        return [str(each.message) for each in caught]
+    rounds = 1 + (how == "longer run" and out.exists())
+    return [*run(experiment.replace(federation={"rounds": rounds}), out, resume=True, progress=False).warnings]
+
+
+def forget_data_files(folder):
+    """Give the runs in a folder the records of version 0.9."""
+    for path in folder.rglob("environment.json"):
+        path.write_text(json.dumps({k: v for k, v in json.loads(path.read_text()).items() if k != "data_files"}))
+
+
+CALLS = ["finished run", "longer run", "study"]
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_a_schema_may_move_and_get_comments_but_not_change(tmp_path, how):
+    call(how, with_schema(tmp_path, "first.toml", 9), tmp_path / "out")
+    for name in ("other.toml", "first.toml"):
+        with pytest.raises(SettingError, match="schema"):
+            call(how, with_schema(tmp_path, name, 90), tmp_path / "out")
+    call(how, with_schema(tmp_path, "moved.toml", 9, "# checked\n"), tmp_path / "out")
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_a_run_without_the_hash_of_its_schema_moves_with_a_warning(tmp_path, how, caplog):
+    call(how, with_schema(tmp_path, "first.toml", 9), tmp_path / "out")
+    forget_data_files(tmp_path / "out")
+    warnings = call(how, with_schema(tmp_path, "moved.toml", 9), tmp_path / "out")
+    assert "no hash of data.dataset.schema" in "".join([caplog.text, *warnings])
+
+
+def test_a_study_names_other_files_that_it_has_not_compared(tmp_path):
+    for home, label in (("heart", "state"), ("lungs", "health")):
+        paths = [write_rows(tmp_path / home / name, home + name) for name in ("a.csv", "b.csv")]
+        for path in map(Path, paths):
+            path.write_text(path.read_text().replace("state", label))
+        experiment = experiment_at(paths[0]).replace(
+            data={"dataset": {"name": "table", "path": paths[0], "label": label}}
+        )
+        options = {"out": tmp_path / "study", "rerun_changed": True, "progress": False}
+        study = sweep(experiment, grid={PATH: paths}, seeds=1, **options)
+    assert [each.settings[PATH] for each in study.asked] == paths
+
+
+def read(path):
+    return TensorDataset(*torch.load(Path(path, "samples.pt") if Path(path).is_dir() else path))
+
+
+def network():
+    return torch.nn.Linear(4, 2)
+
+
+def loss(model, batch):
+    return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
+@pytest.fixture(params=["file", "folder"])
+def slow_at(request, tmp_path, monkeypatch):
+    """Return a function that writes samples, of which a run compares only a few, and returns their experiment."""
+    monkeypatch.setattr("fedgen.server.run.resuming.code_changes._hash_all", lambda *arguments: "")
+
+    def experiment(home, flips=False):
+        x = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
+        y = (x.sum(1) > 0).long()
+        y[3] ^= flips
+        file = tmp_path / home / "samples.pt"
+        file.parent.mkdir(exist_ok=True)
+        torch.save((x, y), file)
+        dataset = {"name": read, "path": str(file if request.param == "file" else file.parent)}
+        return Experiment(
+            data={"dataset": dataset, "clients": 2, "partition": "iid", "validation": 0.0},
+            model={"name": network},
+            training={"compute_loss": loss, "steps": 1},
+            federation={"rounds": 1},
+            runtime={"backend": "serial"},
+            tracking={"report": False},
+        )
+
+    return experiment
+
+
+@pytest.mark.parametrize("how", CALLS)
+@pytest.mark.parametrize("keeps_first", [False, True], ids=["moved", "copied"])
+def test_slow_samples_have_moved_only_if_their_files_are_equal(tmp_path, slow_at, how, keeps_first, caplog):
+    call(how, slow_at("first"), tmp_path / "out")
+    first = run_ids(tmp_path / "out")
+    if not keeps_first:
+        shutil.rmtree(tmp_path / "first")
+    with pytest.raises(SettingError, match="noisy"):
+        call(how, slow_at("noisy", flips=True), tmp_path / "out")
+    warnings = call(how, slow_at("second"), tmp_path / "out")
+    assert "named by your code" not in "".join([caplog.text, *warnings])
+    assert run_ids(tmp_path / "out") == first
+
+
+@pytest.mark.parametrize("how", CALLS)
+@pytest.mark.parametrize("slow_at", ["file"], indirect=True)
+def test_slow_samples_that_are_edited_in_place_make_a_run_stale_also_after_a_move(tmp_path, slow_at, how):
+    for home in ("first", "second"):
+        call(how, slow_at(home), tmp_path / "out")
+        with pytest.raises(SettingError, match=home):
+            call(how, slow_at(home, flips=True), tmp_path / "out")
+
+
+def test_slow_samples_in_too_many_files_cannot_move(tmp_path, slow_at, monkeypatch):
+    monkeypatch.setattr("fedgen.server.run.resuming.data_files.MOST_FILES", 0)
+    call("finished run", slow_at("first"), tmp_path / "out")
+    call("finished run", slow_at("first"), tmp_path / "out")
+    with pytest.raises(SettingError, match=r"too much to compare.*first"):
+        call("finished run", slow_at("second"), tmp_path / "out")
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_slow_samples_of_an_earlier_version_move_with_a_warning(tmp_path, slow_at, how, caplog):
+    call(how, slow_at("first"), tmp_path / "out")
+    forget_data_files(tmp_path / "out")
+    shutil.rmtree(tmp_path / "first")
+    warnings = call(how, slow_at("second"), tmp_path / "out")
+    assert f"no hash of {PATH}" in "".join([caplog.text, *warnings])
+
+
+@pytest.mark.parametrize("how", ["finished run", "study"])
+def test_a_path_inside_a_partial_is_refused_with_advice_that_works(tmp_path, slow_at, how):
+    def experiment(home):
+        named = slow_at(home)
+        return named.replace(data={"dataset": partial(read, named.data.dataset.params["path"])})
+
+    first = experiment("first")
+    call(how, first, tmp_path / "out")
+    with pytest.raises(SettingError, match=r'link.*"path"'):
+        call(how, experiment("second"), tmp_path / "out")
+    shutil.rmtree(tmp_path / "first")
+    (tmp_path / "first").symlink_to("second")
+    call(how, first, tmp_path / "out")
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_equal_samples_of_an_own_loader_may_move_to_a_file_with_other_bytes(tmp_path, how):
+    tmp_path = Path(tempfile.mkdtemp(dir=tmp_path))  # which records replace by a placeholder
+    x = torch.randn(40, 4)
+    for name, dtype in (("first.pt", torch.int64), ("second.pt", torch.int32)):
+        torch.save((x, (x.sum(1) > 0).to(dtype)), tmp_path / name)
+        dataset = {"name": read, "path": str(tmp_path / name)}
+        experiment = experiment_at("unused.csv").replace(data={"dataset": dataset}, model={"name": network})
+        assert not [each for each in call(how, experiment, tmp_path / "out") if "your code" in each]
+        (tmp_path / name).unlink()
