@@ -372,6 +372,15 @@ HEAD_BEFORE_NORM = Correction(
     is_kept=True,
 )
 
+
+def _may_keep_optimizer_in_custom_loop(run: StoredRun) -> bool:
+    optimizer = name_of(get(run.config, "training.optimizer"))
+    has_state = optimizer != "sgd" or _has_any(run, "training", "optimizer.momentum")
+    is_unused = any("training.optimizer" in warning.settings for warning in run.warnings)
+    is_kept = _has_any(run, "training", "fit") and _has_any(run, "training", "keep_optimizer")
+    return is_kept and has_state and not is_unused
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -577,6 +586,20 @@ CORRECTIONS: tuple[Correction, ...] = (
         is_kept=True,
     ),
     *(_correction_of(switch) for switch in RETIRED if switch.fault),
+    Correction(
+        "attacker_schedule",
+        "training.schedule also scaled the attack's own lr",
+        lambda run: (
+            _has_any(run, "byzantine", "attack.lr")
+            and _has_any(run, "byzantine", "clients")
+            and name_of(get(run.config, "training.schedule")) not in (None, "constant")
+        ),
+    ),
+    Correction(
+        "fit_optimizer_state",
+        "context.optimizer lost its state in every round, despite training.keep_optimizer",
+        _may_keep_optimizer_in_custom_loop,
+    ),
 )
 """All corrections, oldest first."""
 
