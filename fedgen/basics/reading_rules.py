@@ -50,6 +50,8 @@ class ReadingRules:
     """Orientation, transparency, colour profile and bit depth are applied, and all splits get one dtype."""
     recognises_split_folders = FromReading(3)
     """Splits may have other names than `train` and `test`, and lie below the top folder."""
+    names_test_domain = FromReading(4)
+    """Beside folders of domains, the folder `test` is a domain of its name. Before, it was the first, without one."""
 
     # Texts
     checks_text_rows = FromReading(2)
@@ -102,6 +104,10 @@ class ReadingRules:
     tests_on_validation_set = FromReading(5)
     """Without a test set, the validation set takes its place. Before, test samples were held out."""
     follows_imported_class_labels = FromReading(6)
+    keeps_usable_unlabelled = FromReading(7)
+    """A sample stored with -1 stays if a transform labels it, or if a custom loss or a GAN can do without its label."""
+    scales_bytes_beside_floats = FromReading(7)
+    """Byte images among float images become 0 .. 1. Before, only large sets did, and no tensors in version 6."""
 
     # The data set `encoded`
     has_own_version = FromReading(2)
@@ -114,3 +120,5 @@ class ReadingRules:
     """Before, a data set with random transforms was read again, by the rules of version 2."""
     encodes_current_clients_and_classes = FromReading(7)
     """Before, data sets were read by the rules of fedgen 0.8."""
+    encodes_current_labels_and_domains = FromReading(8)
+    """Before, imported data sets and images were read by the rules of fedgen 0.9."""

@@ -30,6 +30,9 @@ from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError
 TRACE_ATTRIBUTE = "fedgen_trace"
 """Attribute that carries the `Trace` of an exception across processes, where tracebacks are lost."""
 
+HINT_ATTRIBUTE = "fedgen_hint"
+"""Attribute with a possible cause of an exception, which its description names."""
+
 
 @dataclass(frozen=True)
 class Trace:
@@ -137,7 +140,20 @@ def describe_exception(error: BaseException) -> ExceptionText:
         text = f"{text.rstrip('.')}; {DEVICE_ADVICE}"
     if GPU_ASSERTION in text and GPU_ASSERTION_ADVICE not in text:
         text = f"{text.splitlines()[0]}; {GPU_ASSERTION_ADVICE}"
+    if hint := getattr(error, HINT_ATTRIBUTE, ""):
+        text = f"{text.rstrip('.')}; {hint}"
     return ExceptionText(text, Trace.of(error))
+
+
+@contextmanager
+def hinting_at(cause: str) -> Iterator[None]:
+    """Let the description of an exception in this block name a possible cause, if one is given."""
+    try:
+        yield
+    except Exception as error:
+        if cause:
+            vars(error)[HINT_ATTRIBUTE] = cause
+        raise
 
 
 def format_exception(error: BaseException) -> str:

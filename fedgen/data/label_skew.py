@@ -95,7 +95,8 @@ class Domains(Partition):
             raise SettingError("data.partition 'domains': beta is skew of classes, which the data have none of")
 
         generator = generator if self.seed is None else np.random.default_rng(self.seed)
-        domains = int(domain.max()) + 1
+        present = np.unique(domain)  # a domain may have only test samples
+        domains = len(present)
         if clients < domains:
             raise ClientCountError(
                 f"data.partition 'domains': data.clients = {clients} is less than the {domains} domains; ask for at "
@@ -108,8 +109,8 @@ class Domains(Partition):
         classes = 0 if self.beta is None else int(labels.max()) + 1
         shares = None if self.beta is None else generator.dirichlet([self.beta] * clients, classes).T
 
-        for number in range(domains):
-            holders = np.arange(number, clients, domains)
+        for place, number in enumerate(present):
+            holders = np.arange(place, clients, domains)
             samples = np.flatnonzero(domain == number)
             if len(samples) < len(holders):
                 raise ClientCountError(

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import numpy as np
 import torch
@@ -21,7 +21,6 @@ from fedgen.data.dataset import Source
 from fedgen.data.file_warnings import quote_files, warn_of_held_out_names
 from fedgen.data.holdout import Share, draw_test_mask, places_of, with_test_part
 from fedgen.data.targets import (
-    ThirdReading,
     checked_class_indices,
     labels_as_read,
     owner_indices,
@@ -69,7 +68,9 @@ class OwnImages(Source):
         Share | Name, Field(description="folder of test images, or the fraction that is held out if `path` has none")
     ] = 0.2
     size: ImageSize = None
-    reading: ThirdReading = 3
+    reading: Annotated[
+        Literal[1, 2, 3, 4], Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs")
+    ] = 4
 
     def count_clients(self, folder: Path) -> int:
         return 0 if isinstance(self.path, str) else len(self.path)
@@ -207,8 +208,24 @@ class OwnImages(Source):
             return replace(dataset, places=places)
 
         names, domain_indices = np.unique(domains, return_inverse=True)
+        if test_folder is not None and ReadingRules(self.reading).names_test_domain:
+            folder_names = np.where(is_test, _name_domain(test_folder), _name_domain(path))
+            names, domain_indices = _number_domains(np.where(domains == "", folder_names, domains), is_test)
         domain, test_domain = (torch.from_numpy(domain_indices[split]) for split in splits)
         return replace(dataset, places=places, domain=domain, test_domain=test_domain, domains=tuple(map(str, names)))
+
+
+def _name_domain(folder: Path) -> str:
+    """Name a domain after its folder. Its metric must not read like that of a split, as "validation_accuracy"."""
+    name = Path(os.path.abspath(folder)).name
+    return f"folder_{name}" if name.partition("_")[0] in ("train", "validation", "client") else name
+
+
+def _number_domains(domains: Array, is_test: Array) -> tuple[Array, Array]:
+    """Return the names of the domains[s], beginning with those that have training samples, and their indices[s]."""
+    trained = np.unique(domains[~is_test])
+    names = np.concatenate([trained, np.setdiff1d(domains, trained)])
+    return names, names.argsort()[np.unique(domains, return_inverse=True)[1]]
 
 
 def _name_test_folders(images: Iterable[ImageFile]) -> str:

@@ -155,6 +155,12 @@ class PlainNetworks(GanNetworks):
         return inputs.call(module, x, (self.classes - 1 - torch.arange(TRIED)).clamp_min(0))
 
 
+def takes_labels(generator: Choice) -> bool:
+    """Return whether the user's generator may take labels, if the data have several classes."""
+    with own_global_generators():
+        return {*_label_forms(_build("generator", generator), classes=2)} != {"none"}
+
+
 def _build(key: str, choice: Choice) -> nn.Module:
     module: object = make_anywhere(partial(build_nested, "model", choice))
     if not isinstance(module, nn.Module):

@@ -18,7 +18,7 @@ from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
-from fedgen.generative.custom_networks import PlainNetworks
+from fedgen.generative.custom_networks import PlainNetworks, takes_labels
 from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.module_tensors import load_into
 from fedgen.generative.objectives.adc import Adc
@@ -121,6 +121,10 @@ class GanModel:
         gan.design = replace(design, separate=mixes_samples or is_plain)
         gan.mixes_samples = mixes_samples or (isinstance(objective, Adc) and objective.adjusted)
         return gan
+
+    def takes_labels(self) -> bool:
+        """Return whether the generator may take labels, if the data have several classes."""
+        return self.generator is None or takes_labels(Choice.model_validate(self.generator))
 
     @property
     def latent_shape(self) -> Shape:

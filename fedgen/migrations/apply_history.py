@@ -216,11 +216,10 @@ def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
         for change in setting.history.changed_defaults:
             if setting.equals(change.before) and change.where(stored):
                 names.add(setting.name_of(change))
-        if setting.key == "reading" and setting.history.changed_defaults:
-            # A study with an even earlier reading has continued with the last default before the current one.
-            latest = setting.history.changed_defaults[-1]
-            if (setting.value or 0) < latest.before and latest.where(stored):  # type: ignore[operator]
-                names.add(setting.name_of(latest))
+            # A study with an even earlier reading has continued with the default of its time, up to that of 0.8.
+            is_recent_reading = setting.key == "reading" and tuple(map(int, change.version.split("."))) >= (0, 9)
+            if is_recent_reading and (setting.value or 0) < change.before and change.where(stored):  # type: ignore[operator]
+                names.add(setting.name_of(change))
     return names - set(recorded)
 
 
@@ -242,9 +241,11 @@ def with_equivalent_defaults(tables: Tables) -> Table:
     """Replace each new default by the earlier one, where both mean the same."""
     equivalent = deepcopy(dict(tables))
     for setting in declared_settings(equivalent, imports=False):
+        default_after = setting.history.default
         for change in reversed(setting.history.changed_defaults):
-            if setting.has_new_default(change) and not change.where(tables):
+            if setting.equals(default_after if change.now is None else change.now) and not change.where(tables):
                 setting.table[setting.key] = change.before
+            default_after = change.before
     return equivalent
 
 

@@ -80,6 +80,15 @@ def encodes_own_data(tables: Tables) -> bool:
     return name in ("table", "text", "hub", *TOKENISED) or ":" in name or is_pretrained(name)
 
 
+def has_test_folder(tables: Tables) -> bool:
+    dataset = dataset_before_encoding(tables)
+    return dataset.get("name") == "images" and isinstance(dataset.get("test"), str)
+
+
+def encodes_objects_or_test_folder(tables: Tables) -> bool:
+    return ":" in str(dataset_before_encoding(tables).get("name")) or has_test_folder(tables)
+
+
 def trains_on_own_texts(tables: Tables) -> bool:
     """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
     return not is_part_of_banking77(dataset_before_encoding(tables).get("train", "banking77/train.csv"))

@@ -7,11 +7,11 @@ from fedgen.federation import Federation
 from fedgen.federation.data.standardising import check_normalised_once
 from fedgen.federation.defaults.adapter_settings import check_has_no_adapter
 from fedgen.federation.notes.causality import check_causal
+from fedgen.federation.setup.size_limits import check_size
 from fedgen.machine.device import gpu_errors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.deployment import Builder, Deployment
-from fedgen.server.run.size_limits import check_size
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment

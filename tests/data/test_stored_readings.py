@@ -51,5 +51,5 @@ def test_the_first_reading_reproduces_the_stored_data_hashes(name: str, folder: 
 
 def test_an_unknown_reading_is_an_error(folder: Path) -> None:
     for name in ("images", "own_samples:pictures"):
-        with pytest.raises(SettingError, match=r"reading.* expected 1(, 2, 3, 4, 5 or 6|, 2 or 3| or 2)"):
-            sha256(folder, {"name": name, "reading": 7}, standardise=False)
+        with pytest.raises(SettingError, match=r"reading.* expected 1(, 2, 3, 4, 5, 6 or 7|, 2, 3 or 4| or 2)"):
+            sha256(folder, {"name": name, "reading": 9}, standardise=False)

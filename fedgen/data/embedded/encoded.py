@@ -85,9 +85,9 @@ class Encoded(Source):
     revision: Revision = None
     norm: Norm = 10.0
     reading: Annotated[
-        Literal[0, 1, 2, 3, 4, 5, 6, 7],
-        Field(description="version of the rules for reading samples; 0 to 6 reproduce older runs"),
-    ] = 7
+        Literal[0, 1, 2, 3, 4, 5, 6, 7, 8],
+        Field(description="version of the rules for reading samples; 0 to 7 reproduce older runs"),
+    ] = 8
 
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
@@ -161,6 +161,11 @@ class Encoded(Source):
                 table = {"reading": 2} | table
             elif getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
                 table = {"reading": 5} | table
+        if not ReadingRules(self.reading).encodes_current_labels_and_domains:
+            if table["name"] == "images":
+                table = {"reading": 3} | table
+            elif getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
+                table = {"reading": 6} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
 

@@ -40,10 +40,11 @@ class CustomSamples:
     """The `SampleStore` of a user's data sets, numbered consecutively: training, validation and test samples.
 
     Each process makes its own data sets with `make`, so that none shares an open file with another.
+    `unlabelled` describes the samples without a label, if there are any, which may be why a loss fails.
     """
 
-    def __init__(self, name: str, splits: Splits, make: Callable[[], Splits]) -> None:
-        self.name, self._make = name, make
+    def __init__(self, name: str, splits: Splits, make: Callable[[], Splits], unlabelled: str = "") -> None:
+        self.name, self._make, self.unlabelled = name, make, unlabelled
         self._open(splits)
         self.sha256 = self._identity(with_samples=True)
         self.is_repeatable = self.sha256 == self._identity(with_samples=True)
@@ -232,10 +233,10 @@ def _attributes(value: object) -> list[object]:
 
 
 def custom_dataset(
-    name: str, splits: Splits, make: Callable[[], Splits], label: Callable[[Any], object] | None
+    name: str, splits: Splits, make: Callable[[], Splits], label: Callable[[Any], object] | None, unlabelled: str = ""
 ) -> Dataset:
     """Build the data set whose inputs are the numbers of the samples, and whose targets are their labels, if any."""
-    samples = CustomSamples(name, splits, make)
+    samples = CustomSamples(name, splits, make, unlabelled)
     count = splits.train.size + splits.validation.size
     classes, y = ((), torch.zeros(count, dtype=torch.int64)) if label is None else _labels(samples, count, label)
     x, owner, places = torch.arange(count), splits.owners, None
@@ -248,6 +249,9 @@ def custom_dataset(
         f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
         "repeatable; use the global generator of torch, NumPy or Python"
     )
+    remarks = (*splits.remarks, *[remark] * (not samples.is_repeatable))
+    if unlabelled:
+        remarks += (Topic.CLASSES.warning(unlabelled),)
     return Dataset(
         name,
         x,
@@ -262,7 +266,7 @@ def custom_dataset(
         test_client=splits.owners_in(splits.test),
         validation_client=splits.owners_in(splits.validation),
         validation=splits.validation.size,
-        remarks=(*splits.remarks, *[remark] * (not samples.is_repeatable)),
+        remarks=remarks,
         places=places,
         samples=samples,
     )

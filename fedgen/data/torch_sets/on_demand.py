@@ -118,10 +118,13 @@ class DatasetReader(SampleReader):
             has_random_targets=not are_fixed,
         )
 
-    def scan_all(self, behaviour: Behaviour) -> Tensor | SampleReader:
-        """Check every sample once. Return them all if they never vary and fit in memory, or else this reader."""
+    def scan_all(self, behaviour: Behaviour, scales_bytes: bool = True) -> Tensor | SampleReader:
+        """Check every sample once. Return them all if they never vary and fit in memory, or else this reader.
+
+        `scales_bytes` is passed to `copy_tensors`.
+        """
         data, generators = self._open()
-        if is_worth_keeping(len(data), behaviour.sample) and (tensors := copy_tensors(data)) is not None:
+        if is_worth_keeping(len(data), behaviour.sample) and (tensors := copy_tensors(data, scales_bytes)) is not None:
             samples = np.ascontiguousarray(self._converted(tensors[0]))
             if samples.dtype.kind != "f" or np.isfinite(samples).all():  # else the scan names the sample
                 self.targets, self.owners = tensors[1], [None] * len(samples)

@@ -104,7 +104,8 @@ def _call_reader(
     if input_trial:
         return source.load_own(folder, partition_column, input_trial)
     if trains_gan(experiment):
-        return source.load_for_generator(folder, partition_column)
+        gan = registry.build("model", "gan", experiment.model.params) if source.has_custom_samples else None
+        return source.load_for_generator(folder, partition_column, is_conditional=gan is None or gan.takes_labels())
     return source.load_for(folder, partition_column)
 
 

@@ -52,6 +52,7 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
         training.batch_size,
         training.batch_weight,
         has_test_loop=training.evaluate is not None,
+        unlabelled=dataset.samples.unlabelled if isinstance(dataset.samples, CustomSamples) else "",
     )
     return model.as_a(SavedTaskModel if isinstance(model, SavedModel) else TaskModel, task=task)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -14,7 +12,7 @@ from pydantic import Field
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.files.edge_lists import UNUSED_WEIGHTS_REMARK as UNUSED_WEIGHTS_REMARK
-from fedgen.files.edge_lists import Format, read_edges
+from fedgen.files.edge_lists import Format, count_lines, read_edges
 from fedgen.files.folders import RECEIVED
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import Topology
@@ -63,11 +61,7 @@ class File(Topology):
         return next((place for place in places if place.is_file()), places[0])
 
     def estimate_edges(self, peers: int) -> int:
-        """Count the lines of the file. One that cannot be read gets its error when the graph is built."""
-        if not self.edges:
-            with suppress(OSError), self.file.open("rb") as file:
-                return sum(block.count(b"\n") for block in iter(partial(file.read, 1 << 20), b""))
-        return len(self.edges)
+        return len(self.edges) or count_lines(self.file)
 
     def _read(self, peers: int) -> tuple[nx.Graph, list[str]]:
         """Return the graph with the file's names of the nodes, and the remarks. Raises SettingError."""

@@ -39,14 +39,52 @@ def test_missing_labels_are_left_out_and_index_lists_still_count_them(wrap):
     assert sum("5 of 20 samples have the label -1" in remark for remark in data.remarks) == 2
 
 
-def test_a_custom_loss_gets_no_missing_label():
-    def compute_loss(model, batch):
-        assert batch["label"].min() >= 0
-        return nn.functional.cross_entropy(model(batch["x"]), batch["label"])
+def cross_entropy(model, batch):
+    return nn.functional.cross_entropy(model(batch["x"]), batch["label"])
 
-    train = rows().with_format("torch")
-    data = fedgen.load_data(build(train, train, nn.Linear(1, 3), training={"compute_loss": compute_loss}))
-    assert [int(sample["label"]) for sample in data.samples.read(data.x.tolist(), 0)] == [0, 2, 2] * 5
+
+def with_own_loss(train):
+    train = train.with_format("torch")
+    return build(train, rows([0, 2]).with_format("torch"), nn.Linear(1, 3), training={"compute_loss": cross_entropy})
+
+
+def with_reading(experiment, reading):
+    return experiment.replace(data={"dataset": experiment.data.dataset.model_dump() | {"reading": reading}})
+
+
+@pytest.mark.parametrize(("reading", "labels"), [(7, LABELS), (6, [0, 2, 2] * 5)], ids=["new run", "stored run"])
+def test_a_custom_loss_gets_missing_labels_with_a_warning(reading, labels):
+    data = fedgen.load_data(with_reading(with_own_loss(rows()), reading))
+    assert [int(sample["label"]) for sample in data.samples.read(data.x.tolist(), 0)] == labels
+    assert sum("5 of 20 samples" in remark and "filter" in remark for remark in data.remarks) == 1
+
+
+@pytest.mark.parametrize("labels", [LABELS, [0, 2] * 40 + [-1] * 20], ids=["in the trial", "in a round"])
+def test_an_error_of_a_custom_loss_mentions_missing_labels(tmp_path, labels):
+    with pytest.raises(fedgen.FedgenError, match=r"out of bounds; .* samples of 'train' have the label -1"):
+        fedgen.run(with_own_loss(rows(labels)), tmp_path, progress=False)
+
+
+def label_first_half(batch):
+    labels = [1 if label < 0 and x[0] < 10 else label for x, label in zip(batch["x"], batch["label"], strict=True)]
+    return {"x": torch.tensor(batch["x"]), "labels": torch.tensor(labels)}
+
+
+@pytest.mark.parametrize(("reading", "kept"), [(7, [1, 5, 9]), (6, [])], ids=["new run", "stored run"])
+@pytest.mark.parametrize("wrap", [lambda data: data, lambda data: Subset(data, range(20))], ids=["plain", "subset"])
+def test_samples_stay_if_a_transform_labels_them(wrap, reading, kept):
+    data = fedgen.load_data(with_reading(build(wrap(rows().with_transform(label_first_half)), rows()), reading))
+    assert [row for row in data.x[:, 0].tolist() if row % 4 == 1] == kept
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_conditional", "count"), [(LABELS, False, 20), (LABELS, True, 15), ([-1] * 20, True, 20)]
+)
+def test_a_gan_keeps_the_samples_whose_labels_it_does_not_need(labels, is_conditional, count):
+    networks = {} if is_conditional else {"generator": nn.Linear(64, 1), "discriminator": nn.Linear(1, 1)}
+    data = {"train": rows(labels), "test": rows(labels), "standardise": False}
+    experiment = Experiment(data=data, model={"name": "gan", **networks}, training={"method": "fedsyn"})
+    assert len(fedgen.load_data(experiment).y) == count
 
 
 def test_a_split_without_labels_is_refused():

@@ -108,7 +108,7 @@ def test_read_once_keeps_random_samples_in_memory(tiny: Tiny) -> None:
     assert first.sha256 == second.sha256
 
 
-@pytest.mark.parametrize("reading", [2, 6])
+@pytest.mark.parametrize("reading", [2, 7])
 def test_only_an_old_reading_gets_a_note(reading: int, tiny: Tiny) -> None:
     found = notes(Federation(experiment_of(tiny, "none", reading)))
     assert any(f"data.dataset.reading = {reading}" in note for note in found) == (reading == 2)

@@ -112,6 +112,17 @@ def test_images_with_a_folder_per_client_take_a_common_test_folder(tmp_path):
         fedgen.load_data(build(images | {"test": clients[0]}))
 
 
+@pytest.mark.parametrize(("test", "name"), [("all/drawn", "drawn"), ("validation", "folder_validation")])
+def test_a_test_folder_is_the_last_domain(tmp_path, test, name):
+    for domain in ("all/art", "all/photo", test):
+        write_images(tmp_path / domain, 4)
+    images = {"name": "images", "path": str(tmp_path / "all"), "test": str(tmp_path / test)}
+    result = fedgen.run(build(images, {"partition": "domains", "clients": 2}), tmp_path / "run", progress=False)
+    assert result.metrics[f"{name}_accuracy"] == result.metrics["accuracy"]
+    assert fedgen.load_data(build(images)).domains == ("art", "photo", name)
+    assert fedgen.load_data(build(images | {"reading": 3})).domains == ("", "art", "photo")
+
+
 def test_the_display_the_check_and_the_report_show_it(table, tmp_path, capsys):
     lines = summary_of(table)
     fedgen.run(build(table), tmp_path / "run", progress=True)

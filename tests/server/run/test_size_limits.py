@@ -9,10 +9,10 @@ import torch
 
 import fedgen
 from fedgen import SettingError
+from fedgen.federation.setup import size_limits
 from fedgen.network.topology.base import Topology
 from fedgen.registry import build
 from fedgen.server.cli import main
-from fedgen.server.run import size_limits
 from fedgen.server.study.planning import points
 
 GOSSIP = {"mode": "gossip", "rounds": 1}
