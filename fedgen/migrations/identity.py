@@ -15,11 +15,12 @@ from fedgen.migrations.apply_history import (
 )
 from fedgen.migrations.retired import RetiredValues, with_hashed_switches, with_retired
 from fedgen.settings.predicates import Tables
+from fedgen.settings.text_encoding import without_encoding
 
 
 def decisive_settings(tables: Tables) -> Table:
     """Return the settings that affect the result. A later setting is left out at one neutral value."""
-    settings = with_hashed_switches(with_equivalent_defaults(tables))
+    settings = with_hashed_switches(with_equivalent_defaults(without_encoding(tables)))
     settings = drop(settings, "federation.earlier_rounds")  # it belongs to `rounds`
     for setting in declared_settings(settings, imports=False):
         since = setting.history.since
@@ -33,7 +34,7 @@ def stored_identities(tables: Tables, absent: Collection[str], retired: RetiredV
 
     Different experiments can share the last one, so `settings_hashed_as_default` must be compared too.
     """
-    with_switches = with_retired(tables, retired)
+    with_switches = with_retired(without_encoding(tables), retired)
     earlier = without_earlier_values(with_equivalent_defaults(with_switches), absent)
     frozen = frozen_hash.hashed_settings(with_hashed_switches(earlier))
     return [*map(frozen_hash.digest, (decisive_settings(with_switches), decisive_settings(earlier), frozen))]

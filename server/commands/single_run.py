@@ -59,12 +59,22 @@ def add_describe(add: Add) -> None:
     describe.add_argument(
         "--no-header", action="store_true", help="the file has no header; columns are named 0, 1, ..."
     )
+    _add_encoding(describe)
+
+
+def _add_encoding(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--encoding",
+        metavar="NAME",
+        help="encoding of a text file, such as cp1252 (default: its byte order mark, or UTF-8)",
+    )
 
 
 def _describe(parsed: argparse.Namespace) -> int:
     from fedgen.basics.column_summary import lines
     from fedgen.errors import SettingError
     from fedgen.files.folders import data_folder, locate
+    from fedgen.files.text import AS_OPTION, encoded_as
     from fedgen.machine.memory import without_garbage_collection
     from fedgen.plugins.tables.drafting.describe import describe_data
     from fedgen.server.formatting import printable
@@ -73,7 +83,7 @@ def _describe(parsed: argparse.Namespace) -> int:
     out = None if parsed.out is None else Path(parsed.out)
     if out is not None and out.exists():
         raise SettingError(f"--out {parsed.out!r} exists already; name another file")
-    with without_garbage_collection():
+    with without_garbage_collection(), encoded_as(parsed.encoding, [path], AS_OPTION):
         table = describe_data(path, parsed.label, parsed.client, parsed.decimal, not parsed.no_header)
     print(*map(printable, lines(table.overview)), sep="\n", file=sys.stderr)
     for remark in table.remarks:
@@ -176,6 +186,7 @@ def add_predict(add: Add) -> None:
     )
     predict.add_argument("--out", metavar="FILE", help=".csv, .xlsx or .parquet (default: CSV on stdout)")
     _add_format(predict, "the samples")
+    _add_encoding(predict)
     predict.add_argument(
         "--client", metavar="CLIENT", help="use the personalised model of this client, by name or number"
     )
@@ -198,6 +209,7 @@ def _add_format(parser: argparse.ArgumentParser, source: str) -> None:
 def _predict(parsed: argparse.Namespace) -> int:
     from fedgen.basics.table_file_format import PLAIN
     from fedgen.files.table_file import TableFile, lines_of
+    from fedgen.files.text import AS_OPTION, encoded_as
     from fedgen.server.exports.export_model import open_model
 
     target = None if parsed.out is None else TableFile(Path(parsed.out))
@@ -205,7 +217,7 @@ def _predict(parsed: argparse.Namespace) -> int:
     blocks = trained.blocks(parsed.data, parsed.skip, parsed.max_new_tokens)
     remarks: dict[str, None] = {}
     count = 0
-    with nullcontext() if target is None else target:
+    with encoded_as(parsed.encoding, [Path(parsed.data)], AS_OPTION), nullcontext() if target is None else target:
         for predictions in blocks:
             form = predictions.form if parsed.format == "table" else PLAIN
             if target is None:

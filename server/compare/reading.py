@@ -35,6 +35,7 @@ from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.store.superseded import is_superseded, superseded_privacy
+from fedgen.settings.text_encoding import without_encoding
 
 
 def read_runs(folders: Sequence[Path]) -> list[Run]:
@@ -140,7 +141,7 @@ def _with_rate_origin(runs: Sequence[Run]) -> list[Mapping[str, object]]:
 
 def _read(folder: Path, study: Index | None) -> Run:
     stored = ShownRun(folder)
-    config = stored.config
+    config = without_encoding(stored.config)
     if dataset := get(config, "data.dataset"):
         config = put(config, "data.dataset", dataset_as_begun(stored, dataset))
     if stretched_from := stored.stretched_from:  # it differs from a run that was planned for all its rounds

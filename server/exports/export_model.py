@@ -361,6 +361,7 @@ def predict(
     best: bool = False,
     skip: bool = False,
     max_new_tokens: int | None = None,
+    encoding: str | None = None,
 ) -> Predictions:
     """Predict new samples with the model of a run or of an exported folder.
 
@@ -373,6 +374,7 @@ def predict(
         best: Use the round with the best validation metric instead of the last one.
         skip: Leave unreadable samples without a prediction instead of raising an error.
         max_new_tokens: The maximum length of a generated text. Default: that of the data set.
+        encoding: The encoding of a file without a byte order mark. Default: UTF-8, whatever the run has read.
 
     Returns:
         The predictions.
@@ -381,7 +383,7 @@ def predict(
         SettingError: The model is missing, or a sample has a missing or unknown value. The message says where.
     """
     trained = open_model(run.folder if isinstance(run, Result) else Path(run), client, best)
-    return trained.predict(data, skip, max_new_tokens)
+    return trained.predict(data, skip, max_new_tokens, encoding)
 
 
 def open_model(folder: Path, client: str | int | None = None, best: bool = False) -> TrainedModel:

@@ -45,10 +45,7 @@ FORMS: dict[str, str | bytes] = {
     "UTF-8 with a mark": b"\xef\xbb\xbf" + NORMAL.encode(),
     "UTF-16": NORMAL.encode("utf-16"),
     "UTF-16, high byte first": b"\xfe\xff" + NORMAL.encode("utf-16-be"),
-    "UTF-16 without a mark": NORMAL.encode("utf-16-le"),
     "Excel's Unicode text": table("\t").replace("\n", "\r\n").encode("utf-16"),
-    "Windows-1252": NORMAL.encode("cp1252"),
-    "Windows-1250": NORMAL.encode("cp1250"),
     "semicolons": table(";"),
     "tabs": table("\t"),
     "bars": table("|"),
@@ -130,7 +127,6 @@ def test_dates_and_yes_no_columns_become_numbers_with_a_unit(tmp_path: Path) -> 
 
 
 SAID = {
-    "Windows-1252": "read as Windows-1252 ('Zürich')",
     "a title": "line 1 above the table ('Wards 2024') left out",
     "a total": "line 42 below the table ('Total') left out",
     "units": "line 2 has units (kg, CHF), and is not a sample",
@@ -148,11 +144,11 @@ THREE = ["1,234", "5,678", "9,012", "3,456"]
 DOUBTS: dict[str, tuple[str | bytes, str]] = {
     "a stray byte": (
         table(rows=[["Zürich", *row[1:]] for row in ROWS]).encode().replace("Zürich".encode(), b"Z\xfcrich", 1),
-        r"line 2: the text is UTF-8, but for the byte 0xfc in .*Z\?rich",
+        r"line 2: the byte 0xfc after 'Z' is not UTF-8",
     ),
     "a stray byte further below": (
         NORMAL.encode() + b"Gen\xc3\xa8ve,1,1,2020-01-01,no,n\nGen\xe8ve,1,1,2020-01-01,no,n\n",
-        r"line 43: the text is UTF-8",
+        r"line 43: .* is not UTF-8",
     ),
     "a fraction or thousands": (
         table(";", [[*row[:2], THREE[each % 4], *row[3:]] for each, row in enumerate(ROWS)]).replace(".", ""),
@@ -163,8 +159,9 @@ DOUBTS: dict[str, tuple[str | bytes, str]] = {
         r"column 'admitted' has '0\d/0\d/2024', which can be read as two dates; write dates as 2025-01-31",
     ),
     "a workbook": (b"PK\x03\x04\x14\x00", r"table\.csv is a workbook or an archive; name a workbook .xlsx"),
-    "binary data": (bytes(range(256)) * 40, r"table\.csv is not text"),
-    "half of UTF-16": (NORMAL.encode("utf-16")[:-1], r"begins as UTF-16, and is no UTF-16 from byte \d+ on"),
+    "binary data": (bytes(range(256)) * 40, r"table\.csv, line \d+: .* is not UTF-8"),
+    "UTF-16 without a mark": ("a,b\n1,2".encode("utf-16-le"), "UTF-16 without a byte order mark; save it as UTF-8"),
+    "half of UTF-16": (NORMAL.encode("utf-16")[:-1], r"line 41: .* is not UTF-16-LE; it may be damaged"),
 }  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from fedgen.errors import SettingError
 from fedgen.files import table as blocks
 from fedgen.files.table import read_table, table_blocks
+from fedgen.files.text import encoded_as
 
 TEXT = st.text(st.sampled_from('ab c,;"\n'), min_size=1, max_size=8).map(lambda text: f"x{text}y")
 
@@ -35,14 +36,15 @@ def test_blocks_have_the_rows_and_lines_of_the_whole_file(rows: list[tuple[int, 
         assert [*chain.from_iterable(each.columns[name] for each in found)] == [*cells]
 
 
-def test_the_encoding_is_detected_from_the_start_of_the_file(tmp_path: Path) -> None:
+def test_all_blocks_are_read_in_the_named_encoding(tmp_path: Path) -> None:
     rows = "".join(f"{each},Zürich Nord\n" for each in range(100))
     (tmp_path / "table.csv").write_bytes(f"number,place\n{rows}".encode("cp1252"))
-    found = [*table_blocks(tmp_path / "table.csv", size=500)]
+    with encoded_as("cp1252", [tmp_path / "table.csv"]):
+        found = [*table_blocks(tmp_path / "table.csv", size=500)]
     assert len(found) > 2
     assert {cell for each in found for cell in each.columns["place"]} == {"Zürich Nord"}
     (tmp_path / "late.csv").write_bytes(f"number,place\n{rows.replace('ü', 'u')}".encode() + b"1,Z\xfcrich\n")
-    with pytest.raises(SettingError, match=r"UTF-8.*other bytes.*UTF-8"):
+    with pytest.raises(SettingError, match=r"line 102: .*not UTF-8"):
         [*table_blocks(tmp_path / "late.csv", size=500)]
 
 

@@ -31,8 +31,9 @@ def german(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a table as a German Excel saves it, and the run of a generator that has learned from it."""
     folder = tmp_path_factory.mktemp("german")
     (folder / "table.csv").write_text("\n".join([HEAD, *LINES]), "cp1252")
+    dataset = {"name": "table", "path": str(folder / "table.csv"), "encoding": "cp1252"}
     experiment = Experiment(
-        data={"dataset": {"name": "table", "path": str(folder / "table.csv")}, "clients": 2, "standardise": True},
+        data={"dataset": dataset, "clients": 2, "standardise": True},
         model={"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4, "output": "linear"},
         training={"method": "servergen", "steps": 1, "batch_size": 8},
         federation={"rounds": 1},
@@ -100,12 +101,13 @@ def test_a_sheet_has_numbers_days_and_texts(german: Path, tmp_path: Path) -> Non
 
 @pytest.mark.extra
 def test_predictions_look_like_their_table(german: Path, tmp_path: Path) -> None:
-    data = {"dataset": {"name": "table", "path": str(german / "table.csv")}, "clients": 2, "standardise": True}
+    dataset = {"name": "table", "path": str(german / "table.csv"), "encoding": "cp1252"}
+    data = {"dataset": dataset, "clients": 2, "standardise": True}
     experiment = Experiment(data=data, federation={"rounds": 1}, tracking={"report": False})
     result = run(experiment, tmp_path / "run")
     folder = str(result.folder)
     for form, name in (("plain", "plain.csv"), ("table", "table.csv")):
-        options = ["--out", str(tmp_path / name), "--format", form]
+        options = ["--out", str(tmp_path / name), "--format", form, "--encoding", "cp1252"]
         assert main(["predict", folder, str(german / "table.csv"), *options]) == 0
     plain = [*csv.reader((tmp_path / "plain.csv").read_text("utf-8").splitlines())]
     table = [*csv.reader((tmp_path / "table.csv").read_text("utf-8-sig").splitlines(), delimiter=";")]
@@ -113,7 +115,7 @@ def test_predictions_look_like_their_table(german: Path, tmp_path: Path) -> None
     assert table[0] == plain[0]
     assert [[cell.replace(",", ".") for cell in row] for row in table] == plain
     assert any("," in cell for cell in table[1])
-    result.predict(german / "table.csv").write(tmp_path / "api.csv", format="table")
+    result.predict(german / "table.csv", encoding="cp1252").write(tmp_path / "api.csv", format="table")
     assert (tmp_path / "api.csv").read_bytes() == (tmp_path / "table.csv").read_bytes()
 
 

@@ -404,7 +404,7 @@ def test_a_file_that_cannot_be_read_is_named(content: bytes | None, tmp_path: An
     if content is not None:
         path.write_bytes(content)
     with pytest.raises(
-        SettingError, match=r"experiment file .*experiment\.toml (does not exist|begins as UTF-16).*fedgen init"
+        SettingError, match=r"experiment file .*experiment\.toml( does not exist|, line 1.*UTF-16).*fedgen init"
     ):
         load_experiment(path)
 

@@ -39,7 +39,6 @@ hidden = [32, 16]
 TYPED: dict[str, str | bytes] = {
     "a mark": b"\xef\xbb\xbf" + PLAIN.encode(),
     "UTF-16": PLAIN.encode("utf-16"),
-    "Windows-1252": PLAIN.encode("cp1252"),
     "Windows line ends": PLAIN.replace("\n", "\r\n"),
     "old Mac": PLAIN.replace("\n", "\r"),
     "English quotation marks": PLAIN.replace('"digits"', "\u201cdigits\u201d").replace('"sgd"', "\u2018sgd\u2019"),
@@ -90,7 +89,6 @@ LISTS = '{"Zürich": [0, 5], "Bern": [1, 2]}'
     [
         LISTS.encode("utf-16"),
         b"\xef\xbb\xbf" + LISTS.encode(),
-        LISTS.encode("cp1252"),
         LISTS.replace('"', "\u201d"),
         LISTS.replace("]}", "],}").replace("5]", "5,]"),
         f"// of the clinic\n{LISTS}",

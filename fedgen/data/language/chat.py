@@ -37,9 +37,7 @@ from fedgen.data.language.text_files import (
 from fedgen.data.targets import LaterReading
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
-from fedgen.files.parquet import SUFFIXES
 from fedgen.files.progress import say
-from fedgen.files.table import remarks_on
 from fedgen.registry import register
 
 OF_MODEL = "model"
@@ -107,8 +105,9 @@ class Chat(TextSource):
 
     def load_with_column(self, folder: Path, column: str) -> Dataset:
         files = self.find_files(folder, column)
-        training = [each for file in files.train.files for each in self._read(file, files.client, column)]
-        test = [each for file in files.test.files for each in self._read_test(file, files.client, column)]
+        with files.decoding():
+            training = [each for file in files.train.files for each in self._read(file, files.client, column)]
+            test = [each for file in files.test.files for each in self._read_test(file, files.client, column)]
 
         # Without test files, whole conversations are held out, so that no conversation has samples in both splits.
         conversations = [*training, *test]
@@ -136,9 +135,7 @@ class Chat(TextSource):
         x, y = _tensors([*compress(examples, ~facts.is_test)], width, padding, has_source)
         test_x, test_y = _tensors([*compress(examples, facts.is_test)], width, padding, has_source)
 
-        paths = [*files.train.paths, *files.test.paths]
         remarks = (
-            *remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES)),
             *self._note_unused(conversations),
             *files.note_repeated((each.client, str(each.messages)) for each in training),
             *changes,

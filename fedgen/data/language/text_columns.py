@@ -16,7 +16,7 @@ from fedgen.data.language.text_files import SampleFacts, TextFiles, records_of
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.parquet import SUFFIXES
 from fedgen.files.record_files import Placed
-from fedgen.files.table import normalise_text, note_unused_cells, read_columns, remarks_on
+from fedgen.files.table import normalise_text, note_unused_cells, read_columns
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class TextColumns:
         for split in (files.train, files.test):
             training_rows = len(rows)
             for file in split.files:
-                with errors.collecting():
+                with errors.collecting(), files.decoding():
                     reader = _ColumnReader.open(file, reading)
                     own_rows = reader.rows(files, columns, has_labels, is_test=split is files.test)
                     rows += own_rows
@@ -101,14 +101,13 @@ class _ColumnReader:
         return []
 
     def remarks(self, columns: Sequence[str], optional: Sequence[str | None], split: FileSplit) -> tuple[str, ...]:
-        """Return the notes on the file's encoding and unused parts. The files of all clients share the latter."""
+        """Return the notes on the file's unused parts, which the files of all clients share."""
         used = [*columns, *(name for name in optional if name and self._optional_column(columns, name))]
         if self.path is None:
             unused = [name for _, record in self.records for name in record if name not in used]
             return note_unused(Path(split.name).name, "columns", unused)
         notes = note_unused_cells(self.path, used, self.reading)
-        shared = (note.replace(f"{self.path.name}: unused", f"{Path(split.name).name}: unused", 1) for note in notes)
-        return *remarks_on(self.path), *shared
+        return tuple(note.replace(f"{self.path.name}: unused", f"{Path(split.name).name}: unused", 1) for note in notes)
 
 
 def _cell(place: str, record: dict[str, object], column: str) -> str:

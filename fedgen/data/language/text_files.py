@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,7 +26,9 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import natural_order
 from fedgen.files.folders import RECEIVED
 from fedgen.files.record_files import Placed, read_records
+from fedgen.files.text import encoded_as
 from fedgen.settings.predicates import BANKING77_TEST, is_part_of_banking77
+from fedgen.settings.text_encoding import TextEncoding
 
 TRAIN = "data.dataset.train"
 
@@ -76,6 +79,7 @@ class TextFiles:
         train, test: The two splits. `test` has no files if the fraction `share` is held out instead.
         client: The column of owners, unless each file is one client.
         column: The column by which the samples are partitioned, or "".
+        encoding: That of the files without a byte order mark, or None for UTF-8.
     """
 
     train: FileSplit
@@ -83,6 +87,11 @@ class TextFiles:
     share: float | None
     client: str | None
     column: str
+    encoding: str | None
+
+    def decoding(self) -> AbstractContextManager[None]:
+        """Return the context in which these files are read, also by a tokenizer that learns from them."""
+        return encoded_as(self.encoding, [*self.train.paths, *self.test.paths])
 
     @property
     def name(self) -> str:
@@ -158,6 +167,7 @@ class TextSource(Source):
     train: TrainFiles = "banking77/train.csv"
     test: TestFiles = "auto"
     client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
+    encoding: TextEncoding = None
     splits_by_name: SplitsByName = True
 
     @property
@@ -167,6 +177,10 @@ class TextSource(Source):
 
     def count_clients(self, folder: Path) -> int:
         return len(self.find_files(folder).train.clients)
+
+    def file_paths(self, folder: Path) -> list[Path]:
+        files = self.find_files(folder)
+        return [*files.train.paths, *files.test.paths]
 
     def load_for(self, folder: Path, column: str) -> Dataset:
         return self.load(folder) if column in ("", "client") else self.load_with_column(folder, column)
@@ -197,7 +211,7 @@ class TextSource(Source):
             remark = f"data.dataset.client = {self.client!r} is not used, as each file is one client"
             train = replace(train, remarks=(*train.remarks, remark))
         share = chosen if isinstance(chosen, float) and not test.files else None
-        return TextFiles(train, test, share, None if train.clients else self.client, column)
+        return TextFiles(train, test, share, None if train.clients else self.client, column, self.encoding)
 
     def default_test(self, folder: Path) -> float | str:
         """Return the test file that belongs to the default `train`, or a fraction for any other data."""

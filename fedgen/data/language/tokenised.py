@@ -85,12 +85,12 @@ class Tokenised(Sentences):
             remarks.extend(cut_remark(rows, self.length, split.name, "data.dataset.length"))
             return x
 
-        dataset = self.encoded(files, files.name, lambda *texts: [*map(encode_split, (files.train, files.test), texts)])
+        with files.decoding():
+            splits = files.train, files.test
+            dataset = self.encoded(files, files.name, lambda *texts: [*map(encode_split, splits, texts)])
+            learned = tokenizer.learn(folder) if isinstance(tokenizer, LearnedTokenizer) else None
         read = self.text, self.label, self.reading, self.tokenizer, self.length, tokenizer.padding, parameters
-        if self.text_pair is None:
-            intake = Tokens(*read, tokenizer.learn(folder) if isinstance(tokenizer, LearnedTokenizer) else None)
-        else:
-            intake = TokenPairs(*read, pair=self.text_pair)
+        intake = Tokens(*read, learned) if self.text_pair is None else TokenPairs(*read, pair=self.text_pair)
         return replace(dataset, remarks=(*dataset.remarks, *remarks), intake=intake)
 
 
@@ -127,7 +127,9 @@ class Corpus(TextSource):
         files = self.find_files(folder, column)
         tokenizer = tokenizer_of(self.tokenizer, pin_revision(self.parameters, self.revision))
         read = TextColumns.read(files, [self.text], self.reading)
-        rows = [*tokenizer.encode(read.cells[0], folder)]
+        with files.decoding():
+            rows = [*tokenizer.encode(read.cells[0], folder)]
+            tokens = tokenizer.names(folder)
         texts = read.facts
         names, clients = files.index_owners(texts.owner[~texts.is_test], self.reading)
         texts.owner[~texts.is_test] = np.array(names)[clients.numpy()]  # one spelling for owners such as 3 and 3.0
@@ -140,7 +142,6 @@ class Corpus(TextSource):
             test_rows = [rows[text] for text in groups[-1]]
             facts.owner[facts.is_test] = self._find_sequence_owners(test_rows, texts.owner[groups[-1]])
         test = torch.from_numpy(facts.is_test)
-        tokens = tokenizer.names(folder)
         dataset = Dataset(files.name, x[~test], y[~test], x[test], y[test], tokens, kind="tokens", remarks=read.remarks)
         return files.annotate(dataset, facts, self.reading)
 

@@ -24,6 +24,7 @@ from fedgen.server.store import file_names
 from fedgen.server.store.moved_project import DATASET, PATH_IN_OBJECT, as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.text_encoding import changed_encoding, without_encoding
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
 READING = "data.dataset.reading"
@@ -112,7 +113,8 @@ def changes_in(
             if not accept_code and each.current not in recorded.environment.get(ACCEPTED_OBJECTS, ()):
                 raise recorded.changed_code_error(each.describe("this run began"))
             each.accept()
-        return changes | as_overrides(stored.model_dump(mode="json"), moves)
+        tables = stored.model_dump(mode="json")
+        return changes | as_overrides(tables, moves) | changed_encoding(tables, given.model_dump())
 
     # 5. Name the first refused key, and how to restore the experiment.
     key, why = refused[0], ""
@@ -142,4 +144,4 @@ def _is_same(key: str, first: Table, second: Table) -> bool:
 def _flat(experiment: Experiment, defaults: Collection[str] = ()) -> Table:
     """Return the settings by dotted key, with the named earlier defaults in place of today's."""
     tables = with_earlier_defaults(experiment.model_dump(mode="json"), defaults)
-    return dict(paths(with_equivalent_defaults(tables)))
+    return dict(paths(with_equivalent_defaults(without_encoding(tables))))

@@ -39,6 +39,7 @@ from fedgen.server.store.moved_project import as_overrides, find_moves
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.superseded import supersede
 from fedgen.server.study.execution.messages import Ended, MessageSender, format_leading_metric
+from fedgen.settings.text_encoding import changed_encoding
 
 if TYPE_CHECKING:
     from fedgen.server.run.result import Result
@@ -175,7 +176,8 @@ def settings_for_resume(experiment: Experiment, folder: Path) -> dict[str, objec
     overrides |= {f"tracking.{key}": value for key, value in experiment.tracking}
     overrides["training.device"] = experiment.training.device
     stored = StoredRun(folder).config
-    return overrides | as_overrides(stored, find_moves(stored, experiment.model_dump()))
+    planned = experiment.model_dump()
+    return overrides | as_overrides(stored, find_moves(stored, planned)) | changed_encoding(stored, planned)
 
 
 def main(descriptor: int) -> None:

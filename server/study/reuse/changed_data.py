@@ -17,9 +17,10 @@ from fedgen.errors import SettingError
 from fedgen.federation.data.client_split import divide_dataset
 from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
-from fedgen.files.keys import get
+from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import is_file
 from fedgen.network.topology.round_graphs import network_of
+from fedgen.server.migrations.code_pages import with_code_page
 from fedgen.server.migrations.corrections import dataset_as_begun
 from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.run.coordinator import preparing_on_worker
@@ -34,6 +35,7 @@ from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
 from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day, with_values
+from fedgen.settings.text_encoding import changed_encoding
 
 
 class DataCheck:
@@ -120,7 +122,7 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 
 
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
-    """Return a stored run's experiment with the paths of the data and the version of the reader that are planned."""
+    """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
     experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
@@ -128,8 +130,12 @@ def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Exp
         with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}
         experiment = with_values(experiment, data={"dataset": with_planned_reader})
     written = experiment.data.dataset.model_dump()
-    if (as_begun := dataset_as_begun(stored, written)) != written:
-        experiment = with_values(experiment, data={"dataset": as_begun})
+    tables = {"data": {"dataset": dataset_as_begun(stored, written)}}
+    for key, encoding in changed_encoding(tables, planned.model_dump()).items():
+        tables = put(tables, key, encoding)
+    if tables["data"]["dataset"] != written:
+        experiment = with_values(experiment, **tables)
+    experiment = with_code_page(stored.folder, experiment)
     # Dates in tabular data are read relative to a day, which must be that of the stored run.
     return with_reading_day(experiment, reading_day_of(stored.environment))
 

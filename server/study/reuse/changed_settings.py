@@ -9,6 +9,7 @@ from fedgen.migrations.retired import without_retired
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.reuse.stored_settings import nest_settings
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.text_encoding import without_encoding
 
 
 def changed_common_settings(stored: Mapping[str, object], experiment: Experiment) -> dict[str, tuple[object, object]]:
@@ -16,8 +17,8 @@ def changed_common_settings(stored: Mapping[str, object], experiment: Experiment
 
     Differences that come only from a new version of fedgen are left out.
     """
-    old_tables = apply_history.with_equivalent_defaults(without_retired(nest_settings(stored)))
-    new_tables = apply_history.with_equivalent_defaults(experiment.model_dump(mode="json"))
+    old_tables = apply_history.with_equivalent_defaults(without_retired(without_encoding(nest_settings(stored))))
+    new_tables = apply_history.with_equivalent_defaults(without_encoding(experiment.model_dump(mode="json")))
     unknown_to_old_version = apply_history.absent_settings(old_tables)
 
     # Both sides as this version writes them, and as the study's version did.

@@ -439,3 +439,12 @@ def test_the_model_transformers_brings_its_tokenizer(folder: Path, tmp_path: Pat
     shutil.copytree(folder / "llama", tmp_path / "own")
     experiment = finetuning(folder, "llama").replace(model={"name": "transformers", "folder": str(tmp_path / "own")})
     assert Federation(experiment).dataset.sha256 == Federation(finetuning(folder, "llama")).dataset.sha256
+
+
+@pytest.mark.parametrize("name", ["page.csv", "page.jsonl"])
+def test_conversations_may_be_in_a_named_encoding(name: str, folder: Path) -> None:
+    expected = loaded(folder, TEMPLATE, [{"prompt": "w0", "completion": "w1"}])
+    text = "prompt,completion,é\nw0,w1,é" if name.endswith("csv") else '{"prompt": "w0", "completion": "w1", "é": 1}'
+    (folder / name).write_text(text, "cp1252")
+    tokenizer = {"tokenizer": "transformers", "parameters": {"folder": str(folder / "tokens")}}
+    assert marked(Chat(train=name, test=name, encoding="cp1252", **tokenizer).load(folder)) == marked(expected)

@@ -1,0 +1,50 @@
+"""Gives a run the code page that versions up to 0.9 guessed for its files, and recorded only in their notes."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from fedgen import registry
+from fedgen.errors import SettingError
+from fedgen.files.folders import data_folder
+from fedgen.files.keys import get, put
+from fedgen.files.text import read_text
+from fedgen.server.store.stored_warnings import events_with
+from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.predicates import dataset_before_encoding
+from fedgen.settings.text_encoding import encoding_key
+
+NOTE = re.compile(r"UTF-8, and read as (Windows-\d+|Big5|GB 18030|EUC-JP)")
+
+CODECS = {"Big5": "big5hkscs", "GB 18030": "gb18030", "EUC-JP": "euc_jis_2004"}
+
+
+def with_code_page(folder: Path, experiment: Experiment) -> Experiment:
+    """Set `encoding` if it is unset, the run's notes name one code page, and all its files still need it."""
+    tables = experiment.model_dump(include={"data"})
+    key = encoding_key(tables)
+    if not key or get(tables, key) is not None:
+        return experiment
+    pages = {page for event in events_with(folder, b"UTF-8, and read as") for page in NOTE.findall(str(event))}
+    if len(pages) != 1 or not _lacks_utf8_files(experiment):
+        return experiment
+    (page,) = pages
+    dataset = get(put(tables, key, CODECS.get(page, page.replace("Windows-", "cp"))), "data.dataset")
+    return with_values(experiment, data={"dataset": dataset})
+
+
+def _lacks_utf8_files(experiment: Experiment) -> bool:
+    """Look at the files themselves: the notes leave out their folders, and they may have been saved again."""
+    parameters = dict(dataset_before_encoding(experiment.model_dump(include={"data"})))
+    try:
+        source = registry.build("dataset", parameters.pop("name"), parameters)
+        paths = source.file_paths(data_folder(experiment.runtime.data_dir))
+    except SettingError:  # whatever needs the data reports it
+        return False
+    for path in paths:
+        with suppress(SettingError):
+            read_text(path)
+            return False
+    return True
