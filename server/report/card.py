@@ -173,6 +173,7 @@ class FolderReader(RunReader):
                 report=folder / REPORT if (folder / REPORT).exists() else None,
                 baseline=ended.get("baseline"),
                 saved_metrics=parse_metrics(ended.get("saved_metrics")),
+                saved_peer=ended.get("saved_peer"),
                 initial_metrics=parse_metrics(ended.get("initial_metrics")),
             )
         except (KeyError, TypeError, ValueError) as error:
@@ -209,4 +210,5 @@ def _best(stored: Mapping[str, Any] | None, records: Sequence[RoundRecord]) -> B
     if stored is None:
         return None
     metrics = next((record.metrics for record in records if record.round == stored["round"]), {})
-    return Best(stored["round"], stored["by"], dict(metrics), parse_metrics(stored.get("saved_metrics")))
+    saved_metrics = parse_metrics(stored.get("saved_metrics"))
+    return Best(stored["round"], stored["by"], dict(metrics), saved_metrics, stored.get("saved_peer"))

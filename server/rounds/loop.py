@@ -21,7 +21,7 @@ from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.parameters import Tensors
+from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import Pool, Result
 from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
 from fedgen.server.rounds.session import Session
@@ -99,6 +99,12 @@ class Loop(ABC):
     @abstractmethod
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         """Return the model [d] that a run writes if it ends in this state."""
+
+    def saved_model(self, federation: Components, run_state: RunState, peer: int | None) -> Tensor:
+        """Return `final_model`, or the model [d] of the peer that a gossip run has saved in its place."""
+        if peer is None:
+            return self.final_model(federation, run_state)
+        return canonical(federation.for_evaluation(run_state.state)["model"][peer])
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         if not self.end_to_end_encrypted:

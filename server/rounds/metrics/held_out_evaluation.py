@@ -55,7 +55,7 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
 
 
 def evaluate_mean_model(session: Session, state: Tensors, peers: Tensor) -> Metrics:
-    """Return the metrics of the mean of these peers' models, which is the model that a gossip run saves."""
+    """Return the metrics of the mean of these peers' models."""
     federation = session.federation
     models = federation.for_evaluation(state)["model"]
     mean = session.peer_storage.to_rows(models, peers).map(mean_row).collect()[0]

@@ -22,9 +22,12 @@ from fedgen.server.pools.system_limits import free_bytes
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.metrics.undefined_metrics import screen_metrics
 from fedgen.server.rounds.session import Session
+from fedgen.server.run.trained.peer_choice import choose_peer
 from fedgen.server.run.trained.scoring import Scorer, is_scored, scores_rows, with_saved_metrics
 from fedgen.server.store.checkpoint import RunState
+from fedgen.server.store.file_names import BEST, MODEL
 from fedgen.server.store.logs import Journal
+from fedgen.server.store.model_file import write_model
 from fedgen.server.store.stored_warnings import logged_warnings
 from fedgen.tracking.record import Metrics
 from fedgen.tracking.result import Result
@@ -41,7 +44,8 @@ class FinalEvaluation:
         mismatch: How the user's module differs from the model that was evaluated, or "".
     """
 
-    def __init__(self, result: Result) -> None:
+    def __init__(self, result: Result, may_choose_peer: bool = False) -> None:
+        self._may_choose_peer = may_choose_peer
         self.obstacle = ""
         self.mismatch = ""
         self._result = result
@@ -72,6 +76,7 @@ class FinalEvaluation:
                 if self._is_outdated:
                     self._evaluate_last_round(scorer, loop, run_state, journal)
                 if is_scored(scorer.federation):
+                    self._save_better_peer(scorer, loop, run_state)
                     self._score_saved_model(scorer, loop, run_state)
         except FedgenError as error:
             raise_if_bug()
@@ -103,11 +108,33 @@ class FinalEvaluation:
         warnings = dict.fromkeys([*self._result.warnings, *logged_warnings(self._result.folder)])
         self._result = replace(self._result, warnings=tuple(warnings))
 
+    def _save_better_peer(self, scorer: Scorer, loop: Loop, run_state: RunState) -> None:
+        """In gossip, save the median peer's model if it beats the mean model."""
+        result, federation = self._result, scorer.federation
+        try:
+            chosen = choose_peer(scorer, loop, run_state) if self._may_choose_peer else None
+        except StopRequested:
+            raise
+        except FedgenError:  # without a score, the mean model stays
+            raise_if_bug()
+            return
+        if chosen is None:
+            return
+        row = loop.saved_model(federation, run_state, chosen.number)
+        for name in (MODEL, BEST) if chosen.replaces_best else (MODEL,):
+            write_model(result.folder / name, federation, row, {"sha256": result.sha256})
+        best = replace(result.best, saved_peer=chosen.number) if result.best and chosen.replaces_best else result.best
+        message = "; ".join(filter(None, [result.message, chosen.reason]))
+        self._result = replace(result, saved_peer=chosen.number, best=best, message=message)
+
     def _score_saved_model(self, scorer: Scorer, loop: Loop, run_state: RunState) -> None:
         federation = scorer.federation
         if scores_rows(federation):
+            final = on_host(loop.saved_model(federation, run_state, self._result.saved_peer))
             best = on_host(run_state.best["model"]) if run_state.best else None
-            scorer = replace(scorer, rows=(on_host(loop.final_model(federation, run_state)), best))
+            if self._result.best is not None and self._result.best.saved_peer is not None:
+                best = final
+            scorer = replace(scorer, rows=(final, best))
         if federation.method_traits.replicated and federation.experiment.training.on_gpu:
             run_state.state = {}  # it is saved, and the scored module needs its memory
         # The metrics of gossip are means over the peers, which can be far from the scores of their mean model.

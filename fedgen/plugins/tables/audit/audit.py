@@ -87,7 +87,7 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
     # 2. Attack it, and measure its noise unless the attacks have done so.
     groups = Groups.of(federation)
     if run_generators is None:
-        attacks = _attack_model(federation, run_state, groups, columns)
+        attacks = _attack_model(federation, run_state, StoredRun(folder).result.get("saved_peer"), groups, columns)
     else:
         attacks = _attack_generators(run_generators, groups, columns)
     noise, unmeasured_kinds = (attacks.noise, ()) if attacks.noise else measured_noise(federation, run_state.ledger)
@@ -135,12 +135,14 @@ def _attack_generators(run: RunGenerators, groups: Groups, columns: Sequence[str
     return replace(attacks, copies=copies_among(run.trained, groups))
 
 
-def _attack_model(federation: Federation, run_state: RunState, groups: Groups, columns: Sequence[str]) -> Attacked:
+def _attack_model(
+    federation: Federation, run_state: RunState, saved_peer: int | None, groups: Groups, columns: Sequence[str]
+) -> Attacked:
     """Attack a run that has trained a predictive model."""
     if columns:
         raise SettingError(f"--column {columns[0]!r}: the run has made a model, and no rows with columns")
     remarks = () if run_state.ledger.paid else ("No noise was added: the run has no privacy guarantee to test.",)
-    return Attacked((membership_by_loss(federation, run_state, groups),), remarks=remarks)
+    return Attacked((membership_by_loss(federation, run_state, saved_peer, groups),), remarks=remarks)
 
 
 def _describe_release(run: StoredRun, federation: Federation, generators: RunGenerators | None) -> Released:
@@ -209,13 +211,15 @@ def refit_mixture(drawn: GeneratedSamples, schema: Schema, classes: int) -> RowG
     return RowGenerator(schema, counting.grids, counting.parts(sketch), mixture, drawn.x.shape[1])
 
 
-def membership_by_loss(federation: Federation, run_state: RunState, groups: Groups) -> AttackFinding:
+def membership_by_loss(
+    federation: Federation, run_state: RunState, saved_peer: int | None, groups: Groups
+) -> AttackFinding:
     """Run membership inference by the loss, which tends to be lower on training samples.
 
     Source: S. Yeom et al., Privacy risk in machine learning, CSF 2018, adversary 1.
     """
     state = federation.for_evaluation(run_state.state)
-    row = loop_of(federation.experiment).final_model(federation, run_state)
+    row = loop_of(federation.experiment).saved_model(federation, run_state, saved_peer)
     scaling = federation.dataset.scaling
 
     def scores(people: People) -> Scores:

@@ -19,7 +19,7 @@ GOSSIP = {
     "model": {"name": "mlp", "hidden": [16]},
     "training": {"steps": 20, "optimizer": {"lr": 0.3}},
     "federation": {"mode": "gossip", "rounds": 3},
-    "gossip": {"topology": "ring"},
+    "gossip": {"topology": "ring", "seed_agreement": True},
 }
 
 
