@@ -34,7 +34,7 @@ class KeptOptimizers:
     def __init__(self, model: nn.Module, client_state: Tensors, row: int, device: torch.device) -> None:
         self._names = {parameter: f"0-{number}" for number, parameter in enumerate(model.parameters())}
         self._other_modules = 0
-        self._newest: dict[Tensor, torch.optim.Optimizer] = {}
+        self._newest: dict[nn.Parameter, torch.optim.Optimizer] = {}
         self._states: dict[str, dict[str, Any]] = defaultdict(dict)
         for name, rows in client_state.items():
             if name.startswith(PREFIX) and rows[row, -1]:
@@ -64,7 +64,7 @@ class KeptOptimizers:
             if value is not None
         )
 
-    def _state_of(self, parameter: Tensor) -> dict[str, Any]:
+    def _state_of(self, parameter: nn.Parameter) -> dict[str, Any]:
         if parameter in self._newest:
             return dict(self._newest[parameter].state.get(parameter, {}))
         return self._states.get(self._names[parameter], {})
