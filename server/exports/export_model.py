@@ -330,6 +330,7 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     data = {key: value for key, value in data.items() if key not in ("remarks_sha256", ALL_SAMPLES, TEST_OF_CLIENTS)}
     rounds = result.best.round + 1 if best and result.best else result.rounds
     training = training_of(experiment, rounds, result.auto_rule, state=result.state, sha256=result.sha256)
+    training["identity"] = recorded.environment["identity"]  # which cannot be computed without the custom code
     return {"data": data, "training": training}
 
 

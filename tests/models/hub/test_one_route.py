@@ -372,12 +372,14 @@ def test_a_saved_class_is_loaded_by_its_auto_class(config, model, loader):
 
 
 @pytest.mark.parametrize("settings", [{"stride": 2, "padding": 1, "padding_mode": "reflect"}, {"groups": 2}])
-def test_an_adapter_beside_a_convolution_equals_the_merged_one(settings):
+def test_an_adapter_beside_a_convolution_equals_the_merged_one(settings, monkeypatch):
     def outputs_and_gradients(is_merged):
+        if is_merged:  # torch's own forward pass reads the kernel with the adapter added
+            monkeypatch.setattr("fedgen.models.lora._conv2d", nn.Conv2d.forward)
         torch.manual_seed(0)
         module = nn.Sequential(nn.Conv2d(3, 4, 1), nn.Conv2d(4, 6, 3, **settings), nn.Flatten(), nn.LazyLinear(2))
         module(IMAGES)
-        Lora(grouped=True).attach(module, is_hugging_face=not is_merged)
+        Lora(grouped=True).attach(module, is_hugging_face=True)
         trained = [nn.init.normal_(weight) for weight in module.parameters() if weight.requires_grad]
         with FlopCounterMode(display=False) as counter:
             outputs = module(IMAGES)
