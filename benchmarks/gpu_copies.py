@@ -34,8 +34,8 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
     "the mean": {"federation": STAR},
     "`auto`": {"federation": STAR, "aggregation": {"rule": "auto"}},
     "SCAFFOLD": {"federation": STAR, "training": {"method": "scaffold"}},
-    "gossip": {"federation": GOSSIP},
-    "the gossip recipe": {"federation": GOSSIP, "training": RECIPE, "gossip": {"seed_agreement": True}},
+    "gossip": {"federation": GOSSIP, "gossip": {"seed_agreement": False}},
+    "the gossip recipe": {"federation": GOSSIP, "training": RECIPE},
 }
 
 

@@ -169,7 +169,7 @@ def own_table(seeds: list[int], tiny: bool) -> str:
         write_table(path, count)
         dataset = f'{{name = "table", path = "{path}", label = "label"}}'
         settings = {"data.dataset": dataset, "data.clients": 10, "data.partition": "iid", "federation.rounds": 1}
-        found = run_case({**settings, "training.steps": 10})
+        found = run_case({**settings, "data.standardise": "false", "training.steps": 10})
     return table(COLUMNS, [found.row(f"{count:,} rows")])
 
 

@@ -39,6 +39,7 @@ TINY = CNN.replace(
 GOSSIP = Experiment(
     data={"dataset": {"name": "benchmarks.gossip.setting:DrawnDigits", "samples": 22_000}, "clients": 1000},
     federation={"mode": "gossip", "rounds": 12, "evaluate_every": 12},
+    gossip={"seed_agreement": False},
 )
 
 

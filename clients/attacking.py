@@ -107,6 +107,8 @@ def attack_block_rows(
     weights = update.weights
     if components.experiment.aggregation.weights == "equal":
         weights = torch.ones_like(weights)
+    elif components.experiment.aggregation.weights == "importance" and phase == "train":
+        weights = weights / components.selection_probabilities[block.clients]
     has_attackers = components.byzantine_among(block.clients, block.round).any()
     if not has_attackers or attack.omniscient or components.attacks_inboxes(phase):
         return update.rows, weights

@@ -77,7 +77,7 @@ def accuracy(optimiser: str, rounds: int = 40) -> float:
         model={"name": network},
         training={"steps": 3, "batch_size": 16, "optimizer": {"lr": 0.1}},
         federation={"mode": "gossip", "rounds": rounds, "evaluate_every": rounds},
-        gossip={"topology": "ring", "seed_agreement": True},
+        gossip={"topology": "ring"},
         runtime={"backend": "serial"},
         tracking={"report": False},
     ).replace(**OPTIMISERS[optimiser])

@@ -40,7 +40,7 @@ experiment = fedgen.Experiment(
     model=GraphNet(torch.nn.Linear(8, 16), torch.nn.Linear(16, 3)),
     training={"compute_loss": compute_loss, "evaluate": evaluate, "optimizer": {"name": "sgd", "lr": 1.0}},
     federation={"mode": "gossip", "rounds": 30, "evaluate_every": 10},
-    gossip={"topology": "ring", "seed_agreement": True},
+    gossip={"topology": "ring"},
     byzantine={"attack": add_trigger, "clients": 1},
 )
 if __name__ == "__main__":

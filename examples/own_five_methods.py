@@ -57,7 +57,7 @@ peers = run(
     data=digits | {"synthetic": {"generator": gan}},
     model=classifier,
     federation={"mode": "gossip"},
-    gossip={"topology": "complete"},
+    gossip={"topology": "complete", "seed_agreement": False},
     aggregation={"rule": "flag", "f": 1, "wrappers": ["variance_correction"]},
 )
 head = run(

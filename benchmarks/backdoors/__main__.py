@@ -43,7 +43,7 @@ TWO_SHARDS: Tables = {"data": {"clients": 20, "partition": "shards"}}
 SAMPLING: Tables = {"data": {"clients": 50}, "federation": {"cohort": 15}, "byzantine": {"clients": 10}}
 GOSSIP: Tables = {
     "federation": {"mode": "gossip", "cohort": None},
-    "gossip": {"topology": "complete"},
+    "gossip": {"topology": "complete", "seed_agreement": False},
     "aggregation": {"f": 2},
 }
 

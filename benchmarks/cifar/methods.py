@@ -10,8 +10,8 @@ from benchmarks.helpers.harness import spread, table
 from fedgen import Result
 
 MERGES: dict[str, dict[str, Any]] = {
-    "plain averaging": {},
-    "variance correction": {"aggregation": {"wrappers": ["variance_correction"]}},
+    "plain averaging": {"gossip": {"seed_agreement": False}},
+    "variance correction": {"gossip": {"seed_agreement": False}, "aggregation": {"wrappers": ["variance_correction"]}},
     "plain, same initial model": {"gossip": {"seed_agreement": True}},
 }
 
@@ -30,7 +30,7 @@ def gossip(seeds: list[int], tiny: bool) -> str:
             training={"optimizer": {"lr": lr, "momentum": 0.9}, "steps": 1, "batch_size": 16},
             federation={"mode": "gossip", "rounds": rounds, "evaluate_every": rounds // 3},
             aggregation=MERGES[merge].get("aggregation", {}),
-            gossip={"topology": {"name": "k_regular", "degree": 4}, **MERGES[merge].get("gossip", {})},
+            gossip={"topology": {"name": "k_regular", "degree": 4}, **MERGES[merge]["gossip"]},
         )[0]
 
     rows = []

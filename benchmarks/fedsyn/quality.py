@@ -21,7 +21,7 @@ COLUMNS = (
 )
 TRAINERS: dict[str, Tables] = {
     "fedsyn": {},
-    "fedsyn in gossip": {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}},
+    "fedsyn in gossip": {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring", "seed_agreement": False}},
     "servergen": {"training": {"method": {"name": "servergen", "generator_batch": 32}}},
 }
 TINY: Tables = {"federation": {"rounds": 1}}

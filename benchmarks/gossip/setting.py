@@ -49,7 +49,7 @@ BASE: dict[str, dict[str, Any]] = {
         "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9, "weight_decay": 5e-4},
     },
     "federation": {"mode": "gossip"},
-    "gossip": {"topology": TOPOLOGIES["4-regular"]},
+    "gossip": {"topology": TOPOLOGIES["4-regular"], "seed_agreement": False},
     "runtime": {"backend": "serial", "checkpoint_every": 10_000},
     "tracking": {"report": False},
 }

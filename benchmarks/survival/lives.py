@@ -32,12 +32,13 @@ MODES: dict[str, Tables] = {
     "gossip": {
         "federation": {"mode": "gossip"},
         "training": {"steps": 1, "block": 8, "optimizer": {"name": "sgd", "momentum": 0.5}},
+        "gossip": {"seed_agreement": False},
         "faults": {"loss": 0.1, "churn": 0.05, "away": 3},
     },
     "virtual time": {
         "federation": {"mode": "gossip"},
         "training": {"steps": 1, "block": 8, "optimizer": {"name": "sgd", "momentum": 0.5}},
-        "gossip": {"clock": "events", "protocol": "push_pull"},
+        "gossip": {"clock": "events", "protocol": "push_pull", "seed_agreement": False},
         "virtual_time": {"training_ticks": [1, 3], "delay": [0, 3]},
     },
 }

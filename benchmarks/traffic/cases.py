@@ -11,7 +11,11 @@ from fedgen import Experiment
 
 TRANSPORTS = "object_store", "collective"
 
-GOSSIP = {"federation": {"mode": "gossip"}, "aggregation": {"wrappers": ["variance_correction"]}}
+GOSSIP = {
+    "federation": {"mode": "gossip"},
+    "gossip": {"seed_agreement": False},
+    "aggregation": {"wrappers": ["variance_correction"]},
+}
 
 CASES: dict[str, dict[str, dict[str, Any]]] = {
     "mean": {},

@@ -63,8 +63,6 @@ class ReadingRules:
     """A single pair of training and test files is no client, and files of one name are named by their folders."""
     simplifies_corpus_clients = FromReading(4)
     simplifies_chat_clients = FromReading(3)
-    chooses_text_metric_by_loss = FromReading(5)
-    """Only a regression loss has the default metric `r_squared`. Before, all labels that are numbers had it."""
     follows_text_class_labels = FromReading(5)
     """In a `ClassLabel`, -1 is a missing label, and a class without samples keeps its output of the model."""
 
@@ -77,7 +75,6 @@ class ReadingRules:
     compares_client_files = FromReading(5)
     """The tables of clients are reduced to common columns, and identifiers that restart in each are left out."""
     simplifies_table_clients = FromReading(6)
-    chooses_table_metric_by_loss = FromReading(6)
     orders_table_clients = FromReading(6)
     """Clients keep the order of a list or dictionary, and otherwise have 2 before 10. Before, it was alphabetical."""
     needs_consecutive_answers = FromReading(6)

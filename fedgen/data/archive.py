@@ -8,7 +8,7 @@ from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
-from zipfile import BadZipFile, ZipFile
+from zipfile import BadZipFile, ZipFile, is_zipfile
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ from fedgen.basics.amounts import note_unused
 from fedgen.basics.scaling import single
 from fedgen.errors import SettingError, suggest
 from fedgen.files.atomic import Unwritable, atomic_path, is_read_only
-from fedgen.files.folders import RECEIVED
+from fedgen.files.folders import RECEIVED, locate
 from fedgen.files.tensor_reading import read_tensors
 from fedgen.parameters import Array, Tensors
 
@@ -76,6 +76,15 @@ def read_user_arrays(
             f"{key}: {path} cannot be read ({error}); expected an .npz file with {', '.join(names)}"
             f"{objects if 'allow_pickle' in str(error) else ''}"
         ) from error
+
+
+def has_owner_array(folder: Path, name: str) -> bool:
+    """Return whether `data.dataset.path` is an .npz file with the array client_train."""
+    path = locate(folder, name, "data.dataset.path")
+    if not is_zipfile(path):
+        return False
+    with ZipFile(path) as file:
+        return "client_train.npy" in file.namelist()
 
 
 def note_unused_arrays(path: Path, used: Collection[str]) -> tuple[str, ...]:

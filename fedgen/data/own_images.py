@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
-from fedgen.data.archive import note_unused_arrays, read_user_arrays
+from fedgen.data.archive import has_owner_array, note_unused_arrays, read_user_arrays
 from fedgen.data.client_files import KEY, TEST, ClientPaths, Name, client_paths, common_name
 from fedgen.data.dataset import Source
 from fedgen.data.file_warnings import quote_files, warn_of_held_out_names
@@ -74,6 +74,9 @@ class OwnImages(Source):
 
     def count_clients(self, folder: Path) -> int:
         return 0 if isinstance(self.path, str) else len(self.path)
+
+    def names_owners(self, folder: Path) -> bool:
+        return isinstance(self.path, str) and has_owner_array(folder, self.path)
 
     def load(self, folder: Path) -> Dataset:
         test = self._test_folder(folder)

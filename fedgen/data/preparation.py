@@ -79,7 +79,8 @@ class Preparation:
 
     `shape` and `dtype` describe one sample as the model sees it, and `answer` is the shape of one target. For a table,
     `target` and `unit` name the predicted column and its unit. With `unit_norm`, each sample is divided by its L2 norm
-    after the scaling. `output_kind` is the resolved `model.output_kind`, and `given_y` is that of `Dataset`.
+    after the scaling. `output_kind` is the resolved `model.output_kind`, and `given_y` and `target_scaling` are those
+    of `Dataset`; the module itself applies the latter.
     """
 
     intake: InputReader
@@ -93,6 +94,7 @@ class Preparation:
     unit_norm: bool = False
     output_kind: str = "legacy"
     given_y: tuple[str, tuple[int, ...]] | None = None
+    target_scaling: Scaling | None = None
 
     @classmethod
     def of(cls, dataset: Dataset) -> Preparation:
@@ -110,6 +112,7 @@ class Preparation:
             target.name if target else dataset.intake.target if dataset.intake else "",
             target.unit if target else "",
             given_y=None if given is None else (str(given.dtype).removeprefix("torch."), tuple(given.shape)),
+            target_scaling=dataset.target_scaling,
         )
 
     def ready(self, raw: RawSamples) -> Tensor:
@@ -168,22 +171,17 @@ class Preparation:
             given_y=given,
             given_labels=self.targets.given,
             has_declared_order=self.targets.has_declared_order,
+            target_scaling=self.target_scaling,
         )
 
     def record(self) -> dict[str, Json]:
-        scaling, labels = self.scaling, self.targets.given
+        labels = self.targets.given
         return {
             "format": FORMAT,
             "intake": {"kind": self.intake.name, **self.intake.record()},
             "shape": [*self.shape],
             "dtype": str(self.dtype).removeprefix("torch."),
-            "scaling": None
-            if scaling is None
-            else {
-                "dtype": str(scaling.mean.dtype).removeprefix("torch."),
-                "mean": scaling.mean.tolist(),
-                "deviation": scaling.deviation.tolist(),
-            },
+            "scaling": _record_of(self.scaling),
             "targets": {
                 "kind": self.targets.kind,
                 "outputs": self.targets.outputs,
@@ -194,6 +192,7 @@ class Preparation:
                 **({"given": [self.given_y[0], [*self.given_y[1]]]} if self.given_y else {}),
                 **({"labels": {**vars(labels), "values": [*labels.values]}} if labels else {}),
                 **({"has_declared_order": True} if self.targets.has_declared_order else {}),
+                **({"scaling": _record_of(self.target_scaling)} if self.target_scaling else {}),
             },
             **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
             **({"unit_norm": True} if self.unit_norm else {}),
@@ -224,6 +223,7 @@ class Preparation:
                 bool(record.get("unit_norm")),
                 record.get("output_kind", "legacy"),
                 (targets["given"][0], tuple(targets["given"][1])) if "given" in targets else None,
+                _scaling(targets.get("scaling")),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise SettingError(
@@ -234,6 +234,13 @@ class Preparation:
 def has_unit_norm(wrappers: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether the tables of `training.wrappers` divide every sample by its L2 norm."""
     return any(wrapper["name"] == "ggeur" and wrapper.get("normalise") for wrapper in wrappers)
+
+
+def _record_of(scaling: Scaling | None) -> Json:
+    if scaling is None:
+        return None
+    dtype = str(scaling.mean.dtype).removeprefix("torch.")
+    return {"dtype": dtype, "mean": scaling.mean.tolist(), "deviation": scaling.deviation.tolist()}
 
 
 def _scaling(record: Mapping[str, Any] | None) -> Scaling | None:

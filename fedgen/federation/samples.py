@@ -23,7 +23,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.embedded.encoder_device import cache_label
 from fedgen.federation.data.reading import build_source, create_input_trial, read_with_trial, trains_gan
-from fedgen.federation.data.standardising import normalises_itself, standardise_data
+from fedgen.federation.data.standardising import normalises_itself, rule_for_inputs, rule_for_targets, standardise_data
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial
 from fedgen.files.folders import data_folder
@@ -142,8 +142,10 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "trains_gan": trains_gan(experiment),
         "day": str(reading_day_for(experiment)),
     }
-    if data.standardise:
-        settings["scaling"] = (data.standardise, data.standardise_images, normalises_itself(experiment))
+    rules = rule_for_inputs(experiment), rule_for_targets(experiment)
+    if any(rules):
+        weights = experiment.model.weights if "weights" in rules else None
+        settings["scaling"] = (*rules, weights, data.standardise_images, normalises_itself(experiment))
     if experiment.training.compute_loss:
         settings["label"] = data.label
     if names_custom_code(data.dataset.name):

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 import torch
 from pydantic import Field
 
-from fedgen.contracts import Block, Broadcast, Inbox, Update
+from fedgen.contracts import Block, Broadcast, Inbox, Traits, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -40,6 +40,7 @@ class FedDyn(LocalSgd):
         Field(gt=0, description="weight of the dynamic regulariser; larger keeps clients closer to the global model"),
     ] = 0.1
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
+    traits: ClassVar[Traits] = Traits(remembers_all_clients=True)
 
     display_name = "FedDyn"
 

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from pydantic import BaseModel
-
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.files.keys import get
 from fedgen.migrations.history import (
     HISTORY,
     USER_FUNCTION,
@@ -22,26 +21,11 @@ from fedgen.migrations.history import (
     Since,
     changes_of,
 )
-from fedgen.settings import sections
 from fedgen.settings.choice import format_value
 from fedgen.settings.names import PART_OF, PARTS_OF, component_kind
 from fedgen.settings.predicates import Tables
+from fedgen.settings.sections import SECTIONS
 from fedgen.settings.stored_parts import read_parts
-
-SECTIONS: Mapping[str, type[BaseModel]] = {
-    "experiment": sections.ExperimentSection,
-    "data": sections.DataSection,
-    "model": sections.ModelSection,
-    "training": sections.TrainingSection,
-    "federation": sections.FederationSection,
-    "gossip": sections.GossipSection,
-    "virtual_time": sections.VirtualTimeSection,
-    "faults": sections.FaultsSection,
-    "aggregation": sections.AggregationSection,
-    "privacy": sections.PrivacySection,
-    "byzantine": sections.ByzantineSection,
-}
-"""The tables whose settings affect a result."""
 
 FROZEN_VERSIONS = ("0.1", "0.2", "0.3", "0.4")
 """The versions whose settings `fedgen.migrations.frozen_hash` covers. Their runs recorded no `changed_defaults`."""
@@ -90,7 +74,9 @@ class DeclaredSetting:
 
     def name_of(self, change: DefaultChanged) -> str:
         """Return the name by which a run records that it began after a change of the default."""
-        return f"{self.path} was {format_value(change.before)}"
+        name = f"{self.path} was {format_value(change.before)}"
+        first = next(each for each in self.history.changed_defaults if each.before == change.before)
+        return name if change.version == first.version else f"{name} until {change.version}"
 
 
 def declared_settings(tables: Tables, *, imports: bool = True) -> Iterator[DeclaredSetting]:
@@ -164,7 +150,8 @@ def _inherited_histories(kind: str, name: str) -> dict[str, SettingHistory]:
 
 def absent_settings(stored: Tables) -> frozenset[str]:
     """Return the paths of the declared settings that are newer than the stored tables."""
-    return frozenset(setting.path for setting in declared_settings(stored) if setting.value is None)
+    absent = (setting for setting in declared_settings(stored) if setting.value is None)
+    return frozenset(each.path for each in absent if each.history.since or each.history.default is not None)
 
 
 def complete(stored: Tables, *, imports: bool = True) -> Table:
@@ -203,7 +190,8 @@ def changed_defaults(tables: Tables) -> list[str]:
 
 def automatic_settings(tables: Tables) -> list[str]:
     """Return the paths of the declared settings whose default a run derives from its other settings."""
-    return [each.path for each in declared_settings(tables) if each.history.changed_defaults and each.equals("auto")]
+    automatic = (each for each in declared_settings(tables) if each.equals("auto"))
+    return [each.path for each in automatic if any(map(each.has_new_default, each.history.changed_defaults))]
 
 
 def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
@@ -223,11 +211,16 @@ def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
     return names - set(recorded)
 
 
-def with_earlier_defaults(tables: Tables, names: Collection[str], chosen: Sequence[str] = ()) -> Table:
-    """Replace today's defaults by the named `earlier_defaults`, except at the paths that the user has `chosen`."""
+def with_earlier_defaults(
+    tables: Tables, names: Collection[str], chosen: Sequence[str] = (), written: Tables | None = None
+) -> Table:
+    """Replace today's defaults by the named `earlier_defaults`, except at the paths that the user has `chosen`.
+
+    A value among the `written` tables is a choice too, unless it only asks for the default.
+    """
     earlier = deepcopy(dict(tables))
     for setting in declared_settings(earlier):
-        if setting.path in chosen:
+        if setting.path in chosen or get(written or {}, setting.path) not in (None, "auto", "default"):
             continue
         if setting.path in names and setting.equals(setting.history.default):
             setting.table[setting.key] = setting.value_if_absent(tables)

@@ -175,6 +175,18 @@ def pools_robustly(tables: Tables) -> bool:
     return has_defence(tables) and (has_ggeur or is_generative)
 
 
+def merges_models(tables: Tables) -> bool:
+    return is_gossip(tables) and not uses_spsa(tables)
+
+
+def has_start_weights(tables: Tables) -> bool:
+    return bool(get(tables, "model.weights"))
+
+
+def selects_by_size(tables: Tables) -> bool:
+    return bool(get(tables, "federation.selection.name") == "by_size")
+
+
 def boosts_in_gossip(tables: Tables) -> bool:
     return is_gossip(tables) and get(tables, "byzantine.attack.boost") != 1
 

@@ -162,6 +162,19 @@ HISTORY: tuple[SettingChange, ...] = (
     DefaultChanged(
         "0.10", "dataset.reading", of=("encoded",), before=7, where=conditions.encodes_objects_or_test_folder
     ),
+    DefaultChanged("0.10", "gossip.seed_agreement", before=False, where=conditions.merges_models),
+    DefaultChanged("0.10", "data.standardise", before=False, where=predicates.may_standardise_inputs),
+    Since("0.10", "data.standardise_targets", before=False),
+    DefaultChanged("0.10", "data.standardise_targets", before=False, where=predicates.may_standardise_targets),
+    DefaultChanged("0.10", "data.split_seed", before=None, now="auto", where=conditions.has_start_weights),
+    DefaultChanged("0.10", "aggregation.weights", before=None, now="importance", where=conditions.selects_by_size),
+    DefaultChanged("0.10", "training.auto_optimizer", before=None, now="name", where=conditions.has_custom_model),
+    DefaultChanged(
+        "0.10", "training.auto_optimizer", before=None, now="name_and_rate", where=conditions.has_custom_model
+    ),
+    DefaultChanged(
+        "0.10", "training.auto_schedule", before=None, now="name", where=conditions.may_measure_rate_of_adapters
+    ),
 )
 """All changes, oldest first."""
 

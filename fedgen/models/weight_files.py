@@ -9,12 +9,14 @@ import torch
 from torch import nn
 
 from fedgen.data.hub_models import quiet
+from fedgen.models.base.target_units import TARGET_UNITS
 from fedgen.models.hub.task_modules import Pretrained
 from fedgen.parameters import Tensors
 
 
 def fit_weights(module: nn.Module, find_head: Callable[[nn.Module], set[str]], tensors: Tensors) -> Tensors:
     """Return the tensors under the module's names, and without a last layer that has another number of outputs."""
+    tensors = {name: value for name, value in tensors.items() if not name.startswith(f"{TARGET_UNITS}.")}
     if isinstance(module, Pretrained) and not tensors.keys() <= module.state_dict().keys():
         tensors = _convert_names(module, tensors)
     head = find_mismatched_head(module, find_head, tensors)

@@ -188,7 +188,11 @@ CHANGING_GRAPH = feature("a changing `gossip.topology`", lambda s: not s.built("
 OWN_SELF_WEIGHTS = feature(
     "a `gossip.mixing` other than `uniform`", lambda s: s["gossip.mixing"] != "uniform", "gossip.mixing"
 )
-SAMPLE_WEIGHTS = equals("aggregation.weights", "samples")
+SAMPLE_WEIGHTS = feature(
+    '`aggregation.weights = "samples"` or `"importance"`',
+    lambda setup: setup["aggregation.weights"] in ("samples", "importance"),
+    "aggregation.weights",
+)
 
 # Methods.
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedgen.basics.published_names import is_pretrained
 from fedgen.files.keys import get
+from fedgen.settings.label_kinds import is_regression_loss
 from fedgen.settings.stored_parts import read_parts
 
 Tables = Mapping[str, Any]
@@ -72,6 +73,44 @@ def has_defence(tables: Tables) -> bool:
 
 RULES_CHOOSING_F = ("auto", "learned_weights")
 """The rules whose default f is just under a quarter of the cohort, whatever attackers are declared."""
+
+
+def reads_table(tables: Tables) -> bool:
+    """Return whether the data set is a table, or a subclass of its reader."""
+    dataset = get(tables, "data.dataset", {})
+    return get(dataset, "name") in ("table", "adult") or {"categorical", "every_row"} <= set(dataset)
+
+
+def _has_builtin_network(tables: Tables) -> bool:
+    """Return whether the model is one of fedgen's. A GAN counts if its own networks can give standardised samples."""
+    model = get(tables, "model", {})
+    if model.get("name", "mlp") != "gan":
+        return model.get("name", "mlp") in WITH_LOGITS
+    is_custom = model.get("generator") or model.get("discriminator") or ":" in get(model, "networks.name", "")
+    return model.get("output") == "linear" and not is_custom
+
+
+def _has_own_samples(tables: Tables) -> bool:
+    """Return whether fedgen neither has all samples nor interprets them."""
+    return get(tables, "data.dataset.name") in ("sites", "app") or bool(get(tables, "training.compute_loss"))
+
+
+def may_standardise_inputs(tables: Tables) -> bool:
+    """Return whether the default of `data.standardise` may have an effect. Embeddings with a `norm` are scaled."""
+    if _has_own_samples(tables):
+        return False
+    has_ggeur = any(get(wrapper, "pooling") for wrapper in get(tables, "training.wrappers", ()))
+    has_raw_embeddings = has_ggeur and get(tables, "data.dataset.norm") in (None, "none")
+    is_unscaled = reads_table(tables) or has_raw_embeddings
+    return bool(get(tables, "model.weights")) or (is_unscaled and _has_builtin_network(tables))
+
+
+def may_standardise_targets(tables: Tables) -> bool:
+    """Return whether the default of `data.standardise_targets` may have an effect."""
+    if _has_own_samples(tables) or get(tables, "model.loss", "cross_entropy") == "cross_entropy":
+        return False
+    loss = get(tables, "model.loss.name") or get(tables, "model.loss")
+    return bool(get(tables, "model.weights")) or (is_regression_loss(loss) and _has_builtin_network(tables))
 
 
 def derives_f(tables: Tables) -> bool:

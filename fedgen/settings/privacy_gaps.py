@@ -85,7 +85,8 @@ def _find_conditions(settings: Record, columns: Record, has_central_noise: bool 
         RunCondition.NOISE_ON_UPDATES: has_epsilon or mechanism != "none",
         RunCondition.NOISE_AT_SERVER: has_central_noise or mechanism == "central" or is_client_level,
         RunCondition.ATTACK_ON_SHARED_NOISE: shares_noise and not get(settings, "byzantine.start"),
-        RunCondition.WEIGHTS_BY_SAMPLES: mechanism != "none" and get(settings, "aggregation.weights") == "samples",
+        RunCondition.WEIGHTS_BY_SAMPLES: mechanism != "none"
+        and get(settings, "aggregation.weights") in ("samples", "importance"),
         RunCondition.SIMULATED_DATA: dataset != "sites",
         RunCondition.SIMULATED_ARRAYS: dataset not in ("sites", "table", "adult") and not columns,
         RunCondition.NO_SCHEMA: not columns,

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from fedgen.models.base.target_units import TargetUnits
 from fedgen.parameters import Array
 
 Arrays = dict[str, Array]
@@ -138,6 +139,21 @@ class Dropout:
 
     def backward(self, parameters: Arrays, saved: Saved, dy: Array, gradients: Arrays, inner: bool) -> Array | None:
         dx: Array = dy * saved
+        return dx
+
+
+@layer_of(TargetUnits)
+class Rescale:
+    """y = x * deviation + mean, with constants [o]."""
+
+    def __init__(self, module: TargetUnits, prefix: str) -> None:
+        self.mean, self.deviation = module.mean.cpu().numpy(), module.deviation.cpu().numpy()
+
+    def forward(self, parameters: Arrays, x: Array, draws: Draws) -> tuple[Array, Saved]:
+        return x * self.deviation + self.mean, None
+
+    def backward(self, parameters: Arrays, saved: Saved, dy: Array, gradients: Arrays, inner: bool) -> Array | None:
+        dx: Array = dy * self.deviation
         return dx
 
 

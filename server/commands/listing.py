@@ -10,11 +10,11 @@ from pydantic.fields import FieldInfo
 
 from fedgen import registry
 from fedgen.errors import SettingError, suggest
-from fedgen.migrations.apply_history import SECTIONS
 from fedgen.migrations.history import is_historical
 from fedgen.registry import Maker
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import SECTIONS
 
 Schema = dict[str, Any]
 
@@ -64,7 +64,7 @@ def key_table() -> str:
 
 def historical_table() -> str:
     """A Markdown table of the settings that only repeat earlier runs."""
-    models = {(name, ""): section for name, section in SECTIONS.items()}
+    models: dict[tuple[str, str], type[BaseModel]] = {(name, ""): section for name, section in SECTIONS.items()}
     for kind in registry.HOMES:
         models |= {(kind, name): registry.parameters(member) for name, member in registry.members(kind).items()}
     owners: dict[tuple[str, ...], list[str]] = {}

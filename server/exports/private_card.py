@@ -19,7 +19,7 @@ DESCRIPTION = ("name", "method", "mode", "participants", "rounds", "planned_roun
 
 SETTINGS = {
     "experiment": "name label",
-    "data": "clients validation client_test standardise augment",
+    "data": "clients validation client_test standardise standardise_targets augment",
     "model": "name loss label_smoothing class_weights metrics trained frozen_dtype quantisation init",
     "training": "method wrappers fit evaluate personalise server compute_loss optimizer keep_optimizer schedule "
     "compression proximal clip_norm epochs steps batch_size micro_batch_size precision",

@@ -17,9 +17,8 @@ from fedgen.settings.sections import ModelSection
 from fedgen.settings.stored_parts import DECLARATIONS
 
 HEAD = """\
-# A fedgen experiment with every key. All values are the defaults, and may be deleted, except for two:
-# data.standardise (default: false) and federation.evaluate_every (default: 1) are set to "auto".
-# Deleting data.standardise can change the model on table data.
+# A fedgen experiment with every key. All values are the defaults, and may be deleted, except for one:
+# federation.evaluate_every (default: 1) is "auto", so that evaluation never takes most of a run's time.
 # `fedgen list` shows the available components, and `fedgen run FILE` runs this file.
 """
 
@@ -39,8 +38,8 @@ SHORT_HEAD = """\
 
 
 def starter() -> str:
-    """Return a commented experiment file with every key at its default, except for the two that `HEAD` names."""
-    experiment = Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
+    """Return a commented experiment file with every key at its default, except for the one that `HEAD` names."""
+    experiment = Experiment(federation={"evaluate_every": "auto"})
     tables = [f"[{name}]\n{_commented(experiment, name)}" for name in Experiment.model_fields]
     return "\n".join([HEAD, *tables]).replace(*WITHOUT_RATE).replace(*WITHOUT_ATTACKERS)
 

@@ -383,7 +383,7 @@ def test_infinite_parameters_are_dumped_or_refused() -> None:
 
 def test_the_starter_holds_every_key_with_its_default() -> None:
     text = starter()
-    assert parse_experiment(text) == Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
+    assert parse_experiment(text) == Experiment(federation={"evaluate_every": "auto"})
     for name in Experiment.model_fields:
         section = getattr(Experiment(), name)
         historical = [key for key in type(section).model_fields if is_historical(key, name)]

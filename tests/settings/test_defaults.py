@@ -134,3 +134,24 @@ def test_runs_whose_default_rates_differ_compete_in_one_selection(tmp_path):
     study = fedgen.sweep(experiment, out=tmp_path, grid={key: [1, 2]}, select={"over": [key]}, runs_at_once=1)
     assert [[*run.settings] for run in study.runs] == [[key], [key]]
     assert len(study.selected) == 1
+
+
+def test_gossip_peers_start_from_the_same_weights(tmp_path):
+    experiment = Experiment(
+        data={"clients": 6},
+        training={"optimizer": {"lr": 1e-9}},
+        federation={"mode": "gossip", "rounds": 1},
+        gossip={"topology": "ring"},
+        tracking={"report": False},
+    )
+    apart = experiment.replace(gossip={"seed_agreement": False})
+    assert fedgen.run(experiment, tmp_path / "default", progress=False).metrics["consensus_distance"] < 1e-5
+    assert fedgen.run(apart, tmp_path / "apart", progress=False).metrics["consensus_distance"] > 0.1
+
+
+def test_a_run_on_the_same_data_inherits_the_split_of_its_weights(tmp_path):
+    experiment = Experiment(data={"clients": 4}, federation={"rounds": 1}, tracking={"report": False})
+    first = fedgen.run(experiment.replace(experiment={"seed": 7}), tmp_path / "first", progress=False)
+    later = experiment.replace(model={"weights": str(first.folder)})
+    assert Federation(later).experiment.split_seed == 7
+    assert Federation(later.replace(data={"split_seed": 3})).experiment.split_seed == 3

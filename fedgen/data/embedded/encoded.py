@@ -92,6 +92,12 @@ class Encoded(Source):
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
 
+    def names_owners(self, folder: Path) -> bool:
+        return bool(self._inner().names_owners(folder))
+
+    def count_owners(self, folder: Path) -> int:
+        return int(self._inner().count_owners(folder))
+
     def for_regression(self) -> Source:
         table = {"name": self.dataset} if isinstance(self.dataset, str) else self.dataset
         if table.get("name") not in WITH_KIND or (inner := self._inner()).for_regression() == inner:
@@ -100,10 +106,6 @@ class Encoded(Source):
 
     def has_numeric_targets(self, folder: Path) -> bool:
         return bool(self._inner().has_numeric_targets(folder))
-
-    @property
-    def chooses_metric_by_loss(self) -> bool:
-        return bool(self._inner().chooses_metric_by_loss)
 
     def load(self, folder: Path) -> Dataset:
         encoding = Encoding(self.encoder, pin_revision(self.parameters, self.revision), self.norm)

@@ -13,7 +13,14 @@ from pydantic import Field
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import KINDS, TargetKind
-from fedgen.data.archive import Arrays, as_real_arrays, note_unused_arrays, read_user_arrays, scale_to_norm
+from fedgen.data.archive import (
+    Arrays,
+    as_real_arrays,
+    has_owner_array,
+    note_unused_arrays,
+    read_user_arrays,
+    scale_to_norm,
+)
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import ShareOfFile, places_of, with_test_part
 from fedgen.data.targets import (
@@ -52,6 +59,9 @@ class Features(Source):
     norm: Annotated[float | None, Field(gt=0, description="mean L2 norm of a training embedding")] = None
     test: ShareOfFile = 0.2
     reading: FirstReading = 2
+
+    def names_owners(self, folder: Path) -> bool:
+        return has_owner_array(folder, self.path)
 
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")

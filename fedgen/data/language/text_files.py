@@ -26,6 +26,7 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import natural_order
 from fedgen.files.folders import RECEIVED
 from fedgen.files.record_files import Placed, read_records
+from fedgen.files.table import matching_name
 from fedgen.files.text import encoded_as
 from fedgen.settings.predicates import BANKING77_TEST, is_part_of_banking77
 from fedgen.settings.text_encoding import TextEncoding
@@ -181,6 +182,17 @@ class TextSource(Source):
     def file_paths(self, folder: Path) -> list[Path]:
         files = self.find_files(folder)
         return [*files.train.paths, *files.test.paths]
+
+    def names_owners(self, folder: Path) -> bool:
+        return self.client is not None
+
+    def count_owners(self, folder: Path) -> int:
+        """Count without loading, which would need the tokenizer or the encoder."""
+        files, column = self.find_files(folder), str(self.client)
+        with files.decoding():
+            records = (record for file in files.train.files for _, record in records_of(file, bool))
+            owners = [str(record.get(matching_name(column, record), "")).strip() for record in records]
+        return len(name_indices(np.array(owners))[0])
 
     def load_for(self, folder: Path, column: str) -> Dataset:
         return self.load(folder) if column in ("", "client") else self.load_with_column(folder, column)

@@ -168,10 +168,6 @@ class Sentences(TextSource):
         return ReadingRules(self.reading).simplifies_text_clients
 
     @property
-    def chooses_metric_by_loss(self) -> bool:
-        return ReadingRules(self.reading).chooses_text_metric_by_loss
-
-    @property
     def columns(self) -> list[str]:
         """The columns that make a sample and its target. Any after the first two hold further texts."""
         return [self.text, self.label]

@@ -13,7 +13,7 @@ from pydantic import Field
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
-from fedgen.data.archive import Arrays, note_unused_arrays, read_user_arrays
+from fedgen.data.archive import Arrays, has_owner_array, note_unused_arrays, read_user_arrays
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import ShareOfFile, places_of, with_test_part
 from fedgen.data.language.texts import padding_mask
@@ -55,6 +55,9 @@ class OwnSequences(Source):
     padding: Annotated[int | None, Field(ge=0, description="padding token")] = None
     test: ShareOfFile = 0.2
     reading: Reading = 2
+
+    def names_owners(self, folder: Path) -> bool:
+        return has_owner_array(folder, self.path)
 
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")

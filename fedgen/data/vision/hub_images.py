@@ -95,6 +95,9 @@ class HubImages(Source):
     size: ImageSize = None
     reading: LaterReading = 3
 
+    def names_owners(self, folder: Path) -> bool:
+        return self.client is not None
+
     def load(self, folder: Path) -> Dataset:
         # Rows without a label are left out. The label column then decides which images are read, so it is added to the
         # revision that identifies them.

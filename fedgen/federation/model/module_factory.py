@@ -27,6 +27,7 @@ from fedgen.federation.model.hugging_face_objects import ModelUse, prepare_modul
 from fedgen.federation.model.quantisation import check_start_weights, mark_quantised
 from fedgen.machine.compilation import notice_compiler
 from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.base.target_units import with_target_units
 from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
 from fedgen.models.hub.model import HubModel
 from fedgen.models.hub.peft_adapters import load_factors, load_saved_modules, merge_adapter
@@ -59,6 +60,11 @@ def build_with_seed(experiment: Experiment, **injected: object) -> tuple[Any, to
 
 def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
     """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
+    make = _factory_of_named_module(experiment, dataset, mapped)
+    return make if dataset.target_scaling is None else partial(with_target_units, make, dataset.target_scaling)
+
+
+def _factory_of_named_module(experiment: Experiment, dataset: Dataset, mapped: bool) -> Callable[[], nn.Module]:
     section = experiment.model
     build = partial(registry.build, "model", section.name, section.params)
     # Only building it shows whether the name stands for a module or for a `Network`.

@@ -5,7 +5,7 @@ A *one-shot* method trains no model. *Setup rounds* precede the training, and ex
 
 from __future__ import annotations
 
-from math import inf, log10
+from math import inf
 
 import torch
 from torch import Tensor
@@ -37,7 +37,7 @@ def large_features_note(federation: Federation) -> str:
     largest = float(deviations.max())
     if largest <= MAX_SCALE:
         return ""
-    remedy = "scale it down" if federation.experiment.data.standardise is True else "set data.standardise = true"
+    remedy = "scale it down" if dataset.is_standardised else "set data.standardise = true"
     which = f"column {dataset.schema.features[int(deviations.argmax())]!r}" if dataset.schema else "a feature"
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} has a standard deviation of {largest:.3g}, and the default learning "
@@ -50,16 +50,14 @@ def large_targets_note(federation: Federation) -> str:
     if federation.method_traits.one_shot or federation.method.chooses_lr or dataset.kind != "numbers":
         return ""
     size = float(dataset.y.double().square().mean().sqrt())
-    if not MAX_SCALE < size < inf:
+    if dataset.target_scaling is not None or not MAX_SCALE < size < inf:
         return ""
     columns = dataset.schema.columns if dataset.schema else ()
     column = next((column.name for column in columns if column.role == "target"), "")
     which = f"the targets, column {column!r}," if column else "the targets"
-    unit = 10 ** round(log10(size))
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
-        f"targets of about size one; divide them by {unit:,}, or subtract their mean and divide by their standard "
-        "deviation"
+        "targets of about size one; set data.standardise_targets = true, or scale them yourself"
     )
 
 

@@ -95,6 +95,11 @@ def _equal_start_note(federation: Federation) -> str:
     model = federation.learner.model
     is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
     is_custom = names_custom_code(experiment.model.name) and not experiment.model.weights
+    if experiment.gossip.seed_agreement and is_corrected:
+        return (
+            "all peers start from the same initial weights, so variance correction has little to correct; set "
+            "gossip.seed_agreement = false to give each its own"
+        )
     if experiment.gossip.seed_agreement or not (is_corrected or is_custom):
         return ""
     if has_layer_from_package("peft", model.skeleton):  # whose adapters always start equal

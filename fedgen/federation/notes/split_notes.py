@@ -7,7 +7,6 @@ from fedgen.basics.published_names import is_pretrained
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.experiment import has_splits_as_keys
-from fedgen.settings.sections import DataSection
 
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
 """The built-in data sets that read the user's files."""
@@ -28,18 +27,14 @@ def pooled_note(federation: Federation) -> str:
     """Warn if the data comes divided among clients, and the partition divides it again."""
     dataset = federation.dataset
     partition = federation.experiment.data.partition
-    is_default = partition == DataSection().partition
     if federation.experiment.data.clients == 1:  # which asks for pooling
         return ""
-    if dataset.is_per_client and partition.name not in ("natural", "file"):  # there is a data set for each client
-        remedy = "leave out data.partition and data.clients"
-    elif dataset.client is not None and is_default:  # there is one data set, which names each sample's client
-        remedy = f'set data.partition = "natural" and data.clients = {len(dataset.clients)}'
-    else:
+    if not dataset.is_per_client or partition.name in ("natural", "file"):
         return ""
     return Topic.SPLIT.warning(
         f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
-        f"{partition.name!r} pools and divides it again; to keep these clients, {remedy}"
+        f"{partition.name!r} pools and divides it again; to keep these clients, leave out data.partition and "
+        "data.clients"
     )
 
 

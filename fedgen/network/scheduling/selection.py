@@ -17,6 +17,8 @@ from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams
 
+NEWTON_STEPS = 50
+
 
 @dataclass(frozen=True)
 class Candidates:
@@ -60,6 +62,11 @@ class Selection:
         """Return at most `count` different clients of `candidates.clients`, of which there are at least `count`."""
         return candidates.draw(candidates.clients, count)
 
+    @staticmethod
+    def probabilities(samples: Tensor, count: int) -> Tensor:
+        """Return float64[N], proportional to each client's probability of being among `count`, given samples[N]."""
+        return torch.ones(len(samples), dtype=torch.float64)
+
     def remember(self, admitted: Candidates) -> Tensors:
         """Return the memory after a round, given the clients whose updates were admitted."""
         return admitted.memory
@@ -82,6 +89,24 @@ class BySize(Selection):
 
     def select(self, candidates: Candidates, count: int) -> Tensor:
         return candidates.draw(candidates.clients, count, candidates.samples[candidates.clients])
+
+    @staticmethod
+    def probabilities(samples: Tensor, count: int) -> Tensor:
+        """Return Rosén's approximation 1 - exp(-t samples), with the t for which they sum to `count`.
+
+        >>> BySize.probabilities(torch.tensor([1, 1, 2]), 2).round(decimals=2).tolist()
+        [0.59, 0.59, 0.83]
+
+        Source: B. Rosén, Asymptotic theory for order sampling, 1997.
+        """
+        sizes = samples.double().numpy().clip(min=1)
+        if count >= len(sizes):
+            return Selection.probabilities(samples, count)
+        t = 0.0
+        for _ in range(NEWTON_STEPS):  # the sum is concave in t, so the steps approach the solution from below
+            missed = np.exp(-t * sizes)
+            t += (missed.sum() - (len(sizes) - count)) / (missed * sizes).sum()
+        return torch.from_numpy(-np.expm1(-t * sizes))
 
 
 @register("selection", "power_of_choice")

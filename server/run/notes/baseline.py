@@ -230,7 +230,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
 
     # The training has diverged, at its end or on the way.
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):
-        scale = "" if experiment.data.standardise is True else ", or scale the inputs"
+        scale = "" if federation.dataset.is_standardised else ", or scale the inputs"
         return f"the training loss has grown: lower training.optimizer.lr{scale}"
     if losses and 0 < EXPLODED * loss_of_guess(federation) < max(losses):
         return f"the training loss reached {max(losses):.3g}, far above that of a guess: {LOWER_RATE}"
@@ -244,7 +244,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     # What remains is told apart by how far the training loss has fallen: underfitting, overfitting, or no progress.
     if losses and losses[-1] < 0.7 * losses[0]:
         if _underfits(federation, losses[-1], final_metrics(records).get("loss")):
-            scale = "" if experiment.data.standardise is True else ", or standardise the inputs and numeric targets"
+            scale = "" if federation.dataset.is_standardised else ", or standardise the inputs and numeric targets"
             return f"the training loss has fallen, but it is no better than a constant's either: train longer{scale}"
         return (
             "the training loss has fallen: the clients overfit their own samples, or the test samples differ, so check "

@@ -1,25 +1,60 @@
-"""Lets an unchanged script resume a run whose clients, partition or metrics an earlier version derived otherwise."""
+"""Lets an unchanged script continue a run or study whose clients, partition or metrics had other defaults."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
-from fedgen.server.migrations.corrections import RAW_R_SQUARED
-from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
+from fedgen.settings.predicates import Tables
+from fedgen.settings.sections import DataSection, ModelSection
 
-DERIVED = ("data.clients", "data.partition", "model.metrics")
-"""The settings whose defaults follow from the files and the labels, by rules that changed in versions 0.8 and 0.9."""
+_GENERAL = {"data": DataSection().model_dump(mode="json"), "model": ModelSection().model_dump(mode="json")}
+
+EARLIER_VALUES: dict[str, list[object]] = {
+    "data.clients": [_GENERAL["data"]["clients"]],
+    "data.partition": [_GENERAL["data"]["partition"], {"name": "iid"}],
+    "model.metrics": [["r_squared"]],
+}
+"""The settings whose defaults follow from the data -> what versions before 0.10 gave them instead in some cases."""
+
+_LIKENESS = ("data.dataset.path", "data.dataset.train", "model.loss", "model.name")
+
+
+def derives_otherwise(run: StoredRun) -> bool:
+    """Return whether a run began before version 0.10, whose runs all record this change of a default."""
+    return "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ())
 
 
 def with_derived_as_begun(given: Experiment, begun: Experiment, run: StoredRun) -> Experiment:
-    """Give an experiment the values with which a run from before these rules began, where the user has written none."""
-    written = written_by_user(given)
-    if not RAW_R_SQUARED.is_missing_in(run) or not written:
+    """Give an experiment the values with which an earlier run began, where the user has written none."""
+    if not derives_otherwise(run):
         return given
-    now, before = given.model_dump(), begun.model_dump()
+    before = begun.model_dump(mode="json")
+    return _where_unwritten(given, {key: get(before, key) for key in EARLIER_VALUES})
+
+
+def with_derived_as_in_study(given: Experiment, earlier_runs: Sequence[Tables]) -> Experiment:
+    """Give an experiment the earlier defaults on which the most similar of a study's earlier runs agree."""
+    now = given.model_dump(mode="json") if earlier_runs else {}
+    alike = [run for run in earlier_runs if get(run, "data.dataset.name") == get(now, "data.dataset.name")]
+    for key in _LIKENESS:
+        alike = [run for run in alike if get(run, key) == get(now, key)] or alike
+    shared = {
+        key: value
+        for key, values in EARLIER_VALUES.items()
+        for value in values
+        if alike and get(now, key) != get(_GENERAL, key) and all(get(run, key) == value for run in alike)
+    }
+    return _where_unwritten(given, shared) if shared else given
+
+
+def _where_unwritten(given: Experiment, values: Table) -> Experiment:
+    written, now = written_by_user(given), given.model_dump(mode="json")
     kept: Table = {}
-    for key in DERIVED:
-        if get(written, key) is None and get(now, key) != get(before, key):
-            kept = put(kept, key, get(before, key))
+    for key, value in values.items():
+        if written and get(written, key) is None and get(now, key) != value:
+            kept = put(kept, key, value)
     return given.replace(**kept) if kept else given

@@ -23,7 +23,7 @@ from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.moved_project import DATASET, PATH_IN_OBJECT, as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
-from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.experiment import Experiment, parse_experiment, written_by_user
 from fedgen.settings.text_encoding import changed_encoding, without_encoding
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
@@ -85,7 +85,7 @@ def changes_in(
     resolved, begun = _flat(stored), _flat(first)
     given = with_derived_as_begun(given, first, StoredRun(recorded.folder))
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
-    now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
+    now = _flat(as_written, defaults, written_by_user(given)) | {key: resolved[key] for key in substituted}
 
     # 2. Refer to each object as the run does, so that neither an earlier form of its reference nor other values in it
     # show up as a changed setting.
@@ -141,7 +141,7 @@ def _is_same(key: str, first: Table, second: Table) -> bool:
     return first.get(key) == second.get(key)
 
 
-def _flat(experiment: Experiment, defaults: Collection[str] = ()) -> Table:
-    """Return the settings by dotted key, with the named earlier defaults in place of today's."""
-    tables = with_earlier_defaults(experiment.model_dump(mode="json"), defaults)
+def _flat(experiment: Experiment, defaults: Collection[str] = (), written: Table | None = None) -> Table:
+    """Return the settings by dotted key, with the named earlier defaults in place of those not `written`."""
+    tables = with_earlier_defaults(experiment.model_dump(mode="json"), defaults, written=written)
     return dict(paths(with_equivalent_defaults(without_encoding(tables))))

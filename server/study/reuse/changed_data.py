@@ -156,7 +156,7 @@ def _hashes_of_earlier_readers(experiment: Experiment, folder: Path) -> Iterator
     earlier_versions = range(1, current.params.get("reading", 1))
     dataset_tables = [{**current.model_dump(), "reading": version} for version in earlier_versions]
     # Images used to be standardised per pixel: by all earlier readers, and at first by the current one too.
-    if experiment.data.standardise:
+    if experiment.data.standardise in (True, "auto"):
         dataset_tables.append(current.model_dump())
     for table in dataset_tables:
         with suppress(SettingError):  # that version cannot read these files

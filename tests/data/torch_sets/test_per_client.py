@@ -152,7 +152,8 @@ def tables(tmp_path):
 def test_one_table_for_each_client(form, tables):
     files = {name: str(tables / f"{name}.csv") for name in ("basel", "bern")}
     path = {"folder": str(tables), "list": [*files.values()], "table": files}[form]
-    federation = federation_of(None, {"name": "table", "path": path, "test": str(tables / "test.csv")}, validation=0)
+    table = {"name": "table", "path": path, "test": str(tables / "test.csv")}
+    federation = federation_of(None, table, validation=0, standardise=False)
     assert of_clients(federation) == {"basel": [1], "bern": [2]}
     assert federation.dataset.x[federation.shards[1], 0].tolist() == pytest.approx([2 + row / 10 for row in range(10)])
     assert marks(federation.dataset.test_x) == [3]
