@@ -60,7 +60,7 @@ def add_stress(add: Add) -> None:
 def _stress(parsed: argparse.Namespace) -> int:
     from fedgen.server.screen.run_view import study_view_for
     from fedgen.server.study.study import StudyStopped
-    from fedgen.settings.experiment import parse_override, parse_values
+    from fedgen.settings.parsing import parse_override, parse_values
 
     rules = [rule for text in parsed.rules for rule in parse_values(f"aggregation.rule={text}")[1]]
     attacks = [] if parsed.attacks is None else parse_values(f"byzantine.attack={parsed.attacks}")[1]

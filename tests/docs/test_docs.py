@@ -35,7 +35,7 @@ from fedgen.server.run.result import Result
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings import combinations
-from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
+from fedgen.settings.parsing import parse_experiment, parse_values, tables_of
 from fedgen.settings.stored_parts import read_parts
 
 DOCUMENTS = sorted(

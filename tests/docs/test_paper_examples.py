@@ -15,7 +15,7 @@ from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.sweep import run_sweep
-from fedgen.settings.experiment import experiment_of, set_in
+from fedgen.settings.parsing import experiment_of, set_in
 
 PAPERS = ROOT / "examples" / "papers"
 

@@ -27,7 +27,7 @@ from fedgen.generative.gan import (
     spectral_norm,
     start_of,
 )
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 
 SHAPES = {"mlp": (1, 8, 8), "dcgan28": (1, 28, 28), "dcgan32": (3, 32, 32)}
 AUGMENT = ("translate", "affine", "cutout")

@@ -22,7 +22,7 @@ from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.sweep import run_sweep
-from fedgen.settings.experiment import set_in
+from fedgen.settings.parsing import set_in
 
 EXAMPLES = ROOT / "examples"
 ARCHIVES = {"cifar10_jpeg": 100, "cifar100_jpeg": 100, "pacs": 20}

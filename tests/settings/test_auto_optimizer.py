@@ -6,7 +6,7 @@ from torch import nn
 
 from fedgen import Experiment
 from fedgen.server.experiment_file import dump
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 
 
 def load():

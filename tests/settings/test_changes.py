@@ -16,7 +16,8 @@ from fedgen.server.experiment_file import dump, pair
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings.conflicts import find_conflicts
-from fedgen.settings.experiment import parse_experiment, parse_override, with_values
+from fedgen.settings.experiment import with_values
+from fedgen.settings.parsing import parse_experiment, parse_override
 from fedgen.settings.sections import DataSection, TrainingSection
 
 

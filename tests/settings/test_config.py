@@ -29,7 +29,8 @@ from fedgen.server.commands.listing import key_table, listing
 from fedgen.server.commands.schema import experiment_schema
 from fedgen.server.experiment_file import dump, load_experiment
 from fedgen.server.run.loop_choice import check_federation
-from fedgen.settings.experiment import Experiment, parse_experiment, parse_override
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import parse_experiment, parse_override
 from fedgen.training.learner import Learner
 
 JARGON = re.compile(

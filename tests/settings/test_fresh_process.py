@@ -16,7 +16,8 @@ LOOK = """
 import sys
 from pathlib import Path
 from fedgen.server.experiment_file import read_text
-from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import tables_of
 from fedgen.settings.names import check_names
 
 path = Path(sys.argv[1])

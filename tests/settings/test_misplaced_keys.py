@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from fedgen.errors import SettingError
-from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import check_names
+from fedgen.settings.parsing import tables_of
 
 
 def error_message(text: str) -> str:

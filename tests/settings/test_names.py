@@ -12,8 +12,8 @@ import torch
 
 from fedgen import Experiment
 from fedgen.errors import SettingError
-from fedgen.settings.experiment import tables_of
 from fedgen.settings.names import check_names
+from fedgen.settings.parsing import tables_of
 
 WRONG = """
 [training]

@@ -16,7 +16,7 @@ from fedgen import Experiment, aggregate, registry, run, sweep
 from fedgen.basics.published_names import ADVICE, ALIASES, normalise
 from fedgen.errors import SettingError
 from fedgen.methods.sgd import LocalSgd
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.presets import PRESETS
 from fedgen.settings.sections import FederationSection
 

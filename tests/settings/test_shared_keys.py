@@ -10,7 +10,7 @@ import fedgen
 from fedgen import Experiment
 from fedgen.aggregation.mean import Mean
 from fedgen.server.experiment_file import dump
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.sections import ModelSection
 
 

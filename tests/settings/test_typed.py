@@ -18,7 +18,7 @@ from fedgen import registry
 from fedgen.files.toml_json import read_json
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import load_experiment
-from fedgen.settings.experiment import parse_override
+from fedgen.settings.parsing import parse_override
 
 PLAIN = """\
 # Zürich

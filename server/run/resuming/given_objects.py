@@ -23,7 +23,8 @@ from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.moved_project import DATASET, PATH_IN_OBJECT, as_overrides, find_moves
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
-from fedgen.settings.experiment import Experiment, parse_experiment, written_by_user
+from fedgen.settings.experiment import Experiment, written_by_user
+from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.text_encoding import changed_encoding, without_encoding
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")

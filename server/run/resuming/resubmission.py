@@ -15,7 +15,7 @@ from fedgen.server.formatting import join_words
 from fedgen.server.store.file_names import ENVIRONMENT, EXPERIMENT, RESOLVED
 from fedgen.server.store.moved_project import as_overrides, find_moves, may_name_data, with_paths
 from fedgen.server.store.run_folder import read_object
-from fedgen.settings.experiment import parse_override, tables_of
+from fedgen.settings.parsing import parse_override, tables_of
 from fedgen.settings.text_encoding import changed_encoding, without_encoding
 
 CHANGEABLE = ("runtime.", "tracking.")

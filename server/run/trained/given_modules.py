@@ -12,7 +12,7 @@ from fedgen.errors import SettingError
 from fedgen.server.experiment_file import read_text
 from fedgen.server.run.trained.without_gpu import Command
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.settings.experiment import tables_of
+from fedgen.settings.parsing import tables_of
 
 
 def with_given_modules(command: Command) -> Command:

@@ -15,7 +15,7 @@ from fedgen.files.keys import get
 from fedgen.machine.device import has_gpu
 from fedgen.server.experiment_file import read_text
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.settings.experiment import tables_of
+from fedgen.settings.parsing import tables_of
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

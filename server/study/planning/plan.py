@@ -22,7 +22,8 @@ from fedgen.server.study.planning.conditions import Point, Tables, check_conditi
 from fedgen.server.study.planning.points import check_point_count, enumerate_points, has_too_many_points
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.planning.swept_names import with_own_parameters
-from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import experiment_of, with_overrides
 
 MAX_NAME_LENGTH = 120
 

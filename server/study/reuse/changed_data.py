@@ -34,7 +34,8 @@ from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
-from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day, with_values
+from fedgen.settings.experiment import Experiment, with_reading_day, with_values
+from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.text_encoding import changed_encoding
 
 

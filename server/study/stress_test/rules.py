@@ -21,7 +21,8 @@ from fedgen.server.compare.stress_test.result import UNDEFENDED
 from fedgen.server.study.planning.sweep_settings import dotted_items
 from fedgen.server.study.stress_test.flower_app import CohortSchedule, build_on_host
 from fedgen.server.study.stress_test.suite import NO_RULE, UNATTACKED, Threat
-from fedgen.settings.experiment import Experiment, experiment_of, with_values
+from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.parsing import experiment_of
 from fedgen.settings.predicates import RULES_CHOOSING_F
 from fedgen.settings.sections import AggregationSection
 

@@ -31,7 +31,7 @@ from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_test.suite import MEAN_SETTINGS, NO_RULE, Case
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import run_sweep
-from fedgen.settings.experiment import experiment_of
+from fedgen.settings.parsing import experiment_of
 
 
 @dataclass(frozen=True)

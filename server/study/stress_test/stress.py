@@ -54,7 +54,8 @@ from fedgen.server.study.stress_test.suite import (
     StressRequest,
 )
 from fedgen.server.study.stress_test.warm_start import read_tables_of_finished_run
-from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import experiment_of, with_overrides
 
 
 @unavailable_as_setting_error()

@@ -18,7 +18,7 @@ from fedgen.federation.notes.bound_notes import derived_f_note, exceeds_bound, i
 from fedgen.federation.notes.collect import notes
 from fedgen.server import experiment_file
 from fedgen.server.rounds.gossip.inbox_sizes import check_inbox_sizes
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 
 ALL = {"cohort": 12}
 RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}

@@ -10,7 +10,7 @@ import pytest
 from fedgen import Experiment, run
 from fedgen.federation import Federation
 from fedgen.server.experiment_file import dump
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

@@ -94,7 +94,10 @@ def test_a_stored_run_can_be_read_and_reported(name: str, tmp_path: Path, capsys
             {"data": {"dataset": {"name": "table", "path": "patients.csv", "reading": 5}, "standardise": False}},
             "9c14e4f9fa9933aac3bd2f694fc02be799ce478d50397434951e7eaec4657dfc",
         ),
-        ({"federation": {"mode": "gossip"}, "gossip": {"seed_agreement": False}}, "98f2a861f0a82429584d47f6a83697851b0495b58f9047891f5adbc5ed1f9230"),
+        (
+            {"federation": {"mode": "gossip"}, "gossip": {"seed_agreement": False}},
+            "98f2a861f0a82429584d47f6a83697851b0495b58f9047891f5adbc5ed1f9230",
+        ),
         (
             {"training": {"method": {"name": "spsa", "eps": 0.001}, "optimizer": {"lr": 0.1}}},
             "2fbfe701c3974255a4e172e75954c6d245636629c92edeab0e521f26a302be50",

@@ -32,7 +32,8 @@ from fedgen.server.study.planning.points import _quantile_value, enumerate_point
 from fedgen.server.study.planning.sweep_settings import dotted_items, parse_sweep
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
-from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import parse_experiment
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")
 

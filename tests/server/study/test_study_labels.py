@@ -25,7 +25,8 @@ from fedgen.server.compare.table_formats import as_text
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.study import Study as Opened
-from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import tables_of
 
 SMALL = Experiment(
     data={"clients": 6}, model={"name": "logistic"}, training={"steps": 1}, federation={"rounds": 2, "cohort": 6}

@@ -16,8 +16,8 @@ from torch import nn
 from fedgen.basics.scaling import Scaling
 from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, huber, one_logit_cross_entropy
 from fedgen.evaluation.standardised_loss import StandardisedLoss
-from fedgen.models.base.target_units import TargetUnits
 from fedgen.models.base.flat_model import PerSample
+from fedgen.models.base.target_units import TargetUnits
 from fedgen.training.engines.stacked_losses import OBJECTIVES, objective_of
 from fedgen.training.layers import LAYERS, Draws
 

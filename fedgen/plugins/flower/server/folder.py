@@ -15,7 +15,7 @@ from fedgen.files.text import read_text
 from fedgen.plugins.flower.client_app_method import flatten_config
 from fedgen.plugins.flower.private import get_flwr_home
 from fedgen.server.formatting import format_count
-from fedgen.settings.experiment import tables_of
+from fedgen.settings.parsing import tables_of
 
 NODES = 10
 """The number of nodes of an app that names none."""

@@ -16,7 +16,7 @@ from fedgen.plugins.sites.client.ledger import STOPPED, composed_epsilon, total_
 from fedgen.plugins.sites.client.offer import SHOWN_DIGITS, SOURCE, Offer, pretrained_in, shares_noise, smallest_cohort
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.tables.schema import Schema
-from fedgen.settings.experiment import tables_of
+from fedgen.settings.parsing import tables_of
 
 MAX_LISTED = 12
 """The maximum number of columns, classes or changes in a list."""

@@ -33,8 +33,9 @@ from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server import experiment_file
 from fedgen.settings.choice import Choice
-from fedgen.settings.experiment import Experiment, parse_experiment, with_values
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.label_kinds import WITH_KIND
+from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.version import __version__
 from fedgen.wire import bundle

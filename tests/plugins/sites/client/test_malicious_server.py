@@ -58,7 +58,7 @@ from fedgen.plugins.tables.schema import Column, Missing
 from fedgen.plugins.tables.synthetic.method import PREFIX
 from fedgen.plugins.tables.synthetic.sketch import ColumnSketch, Intervals
 from fedgen.server.experiment_file import dump
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 from fedgen.version import PROTOCOL, PROTOCOLS, __version__
 
 SECURE = {"sums": "secure"}

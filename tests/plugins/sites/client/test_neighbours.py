@@ -52,7 +52,7 @@ from fedgen.plugins.tables import analytics_query
 from fedgen.plugins.tables.synthetic import method as marginals
 from fedgen.plugins.tables.synthetic.sketch import ColumnSketch, Intervals
 from fedgen.privacy import dp_sgd, local, noise
-from fedgen.settings.experiment import parse_experiment
+from fedgen.settings.parsing import parse_experiment
 from fedgen.wire import bundle, encode, unbundle
 
 ROWS = patients(30)

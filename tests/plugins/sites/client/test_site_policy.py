@@ -17,8 +17,8 @@ from fedgen.plugins.sites.client.policy import UNUSED, Policy
 from fedgen.server.experiment_file import dump
 from fedgen.settings.allowlist import TABLE
 from fedgen.settings.choice import Named, PartKind, Section
-from fedgen.settings.experiment import parse_experiment
 from fedgen.settings.idle import SIMULATED
+from fedgen.settings.parsing import parse_experiment
 
 
 def kind_in(*annotations: Any) -> str:

@@ -198,7 +198,9 @@ def load_peer_states(result: Result) -> Tensors:
 
 @pytest.mark.quick
 def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Result]) -> None:
-    experiment = gossip_experiment(training={"optimizer": {"name": "sgd", "lr": 1e-30}}, gossip={"seed_agreement": False})
+    experiment = gossip_experiment(
+        training={"optimizer": {"name": "sgd", "lr": 1e-30}}, gossip={"seed_agreement": False}
+    )
     federation = Federation(experiment)
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
     power = np.linalg.matrix_power(federation.network.matrix(0).toarray(), 3)
