@@ -95,7 +95,7 @@ class GeneratorEvaluation:
 
         items: list[ReportItem] = [exhibits.describe_exchange(generators.count, broadcast, context)]
         if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
-            items += exhibits.report_membership(generators, context)
+            items += exhibits.report_membership(generators, context, self.evaluator.blur)
         if is_image(dataset.input_shape):
             items.append(exhibits.draw_sample_grid(draw, self.model, dataset))
         if not context.last:

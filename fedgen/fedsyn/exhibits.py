@@ -168,9 +168,9 @@ def _show_closest_pairs(check: CopyCheck, scaling: Scaling | None) -> Images:
     return Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)
 
 
-def report_membership(generators: Generators, context: ReportContext) -> list[ReportItem]:
+def report_membership(generators: Generators, context: ReportContext, blur: float) -> list[ReportItem]:
     """State whether the generator's class statistics identify training samples; nothing if it holds none."""
-    audit = audit_generator(generators.constants, context.dataset, context.training)
+    audit = audit_generator(generators.constants, context.dataset, context.training, blur)
     if audit is None:
         return []
     return [Text("generated-membership", "Membership audit", audit.summary, section=SECTION)]

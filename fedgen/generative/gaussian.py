@@ -33,14 +33,17 @@ class GaussianGenerator(nn.Module):
 
     Outputs are clamped, not squashed. The constants means[classes, d] and axes[classes, latent, d] describe smooth grey
     noise until `gaussian_buffers` replaces them. `anchor` weights the loss for the residual at about 8 x 8 pixels.
+    `blur` is the strength with which the statistics are blurred before they become these constants.
     """
 
     means: Tensor
     axes: Tensor
 
-    def __init__(self, latent: int, classes: int, shape: Shape, residual: nn.Module, anchor: float) -> None:
+    def __init__(
+        self, latent: int, classes: int, shape: Shape, residual: nn.Module, anchor: float, blur: float
+    ) -> None:
         super().__init__()
-        self.shape, self.anchor = shape, anchor
+        self.shape, self.anchor, self.blur = shape, anchor, blur
         self.standardise = StandardisePixels()
         self.residual = residual
         coarse = torch.randn(latent, shape[0], 4, 4, generator=torch.Generator().manual_seed(0))
@@ -74,6 +77,11 @@ class GaussianGenerator(nn.Module):
         terms = (x - clamped) / scale, coarse, coarse - coarse.mean(1, keepdim=True)
         excess, layout, colour = (term.square().flatten(1).mean(1) for term in terms)
         return OVERSHOOT * excess + self.anchor * layout + COLOUR * colour
+
+
+def blur_of(module: nn.Module) -> float:
+    """Return the strength with which a module's class statistics are blurred; 0 if it holds none."""
+    return next((part.blur for part in module.modules() if isinstance(part, GaussianGenerator)), 0.0)
 
 
 def gaussian_buffer_names(module: nn.Module) -> list[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
+from fedgen.geometry.blur import blurred_geometry
+from fedgen.geometry.shapes import geometry_of
+from fedgen.geometry.statistics import Scatter, Statistics
 from fedgen.judging.classifiers import nearest
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 
@@ -17,28 +20,79 @@ FITTED, POOLED = 1000, 10_000
 """The most samples to which the axes of a class are fitted, and about the most for the shared axes."""
 
 
-def sample_gaussians(x: Tensor, y: Tensor, count: int, seed: int) -> tuple[Tensor, Tensor]:
+def sample_gaussians(x: Tensor, y: Tensor, count: int, seed: int, blur: float = 0.0) -> tuple[Tensor, Tensor]:
     """Draw `count` labelled samples from one Gaussian per class of x[s, ...], y[s], clamped to the range of x.
 
-    A class has its own mean and first principal axes. The covariance that these leave unexplained is pooled over all
-    classes, because the later axes of a single class fit its samples rather than its distribution.
+    With a `blur`, the Gaussians are blurred like the class statistics of a generator.
     """
     with isolated_rng():
         seed_rng(seed)
-        labels, classes = y[torch.randint(len(y), (count,))], y.unique().tolist()
-        samples, residuals = x.new_empty(count, x[0].numel()), []
-        for label in classes:
-            members = (y == label).nonzero()[:, 0]
-            rows = x[members[torch.randperm(len(members))[:FITTED]]].flatten(1)
-            centred = rows - rows.mean(0)
-            deviations, axes = leading_axes(centred, OWN_AXES)
-            noise = torch.randn(int((labels == label).sum()), len(axes))
-            samples[labels == label] = rows.mean(0) + noise * deviations @ axes
-            pooled = centred[: -(-POOLED // len(classes))]
-            residuals.append(pooled - pooled @ axes.mT @ axes)
-        deviations, axes = leading_axes(torch.cat(residuals), SHARED_AXES)
-        samples.addmm_(torch.randn(count, len(axes)) * deviations, axes)
+        labels = y[torch.randint(len(y), (count,))]
+        samples = _sample_blurred(x, y, labels, blur) if blur else _sample_exact(x, y, labels)
     return samples.clamp_(x.min(), x.max()).view(count, *x.shape[1:]), labels
+
+
+def _sample_exact(x: Tensor, y: Tensor, labels: Tensor) -> Tensor:
+    """Draw a row for each label. A class has its own mean and first principal axes.
+
+    The covariance that these leave unexplained is pooled over all classes, because the later axes of a single class fit
+    its samples rather than its distribution.
+    """
+    classes = y.unique().tolist()
+    samples, residuals = x.new_empty(len(labels), x[0].numel()), []
+    for label in classes:
+        members = (y == label).nonzero()[:, 0]
+        rows = x[members[torch.randperm(len(members))[:FITTED]]].flatten(1)
+        centred = rows - rows.mean(0)
+        deviations, axes = leading_axes(centred, OWN_AXES)
+        noise = torch.randn(int((labels == label).sum()), len(axes))
+        samples[labels == label] = rows.mean(0) + noise * deviations @ axes
+        pooled = centred[: -(-POOLED // len(classes))]
+        residuals.append(pooled - pooled @ axes.mT @ axes)
+    deviations, axes = leading_axes(torch.cat(residuals), SHARED_AXES)
+    return samples.addmm_(torch.randn(len(labels), len(axes)) * deviations, axes)
+
+
+def _sample_blurred(x: Tensor, y: Tensor, labels: Tensor, blur: float) -> Tensor:
+    gaussians = fit_gaussians(x, y, y.bincount(), OWN_AXES + SHARED_AXES, blur)
+    samples = x.new_empty(len(labels), x[0].numel())
+    for label, (mean, axes) in enumerate(zip(gaussians.means, gaussians.axes, strict=True)):
+        samples[labels == label] = mean + torch.randn(int((labels == label).sum()), len(axes)) @ axes
+    return samples
+
+
+@dataclass(frozen=True, eq=False)
+class Gaussians:
+    """The means[C, d] and principal axes[C, r, d] of classes. An axis is as long as the deviation along it."""
+
+    means: Tensor
+    axes: Tensor
+
+
+def fit_gaussians(x: Tensor, y: Tensor, counts: Tensor, rank: int, blur: float) -> Gaussians:
+    """Fit a Gaussian to each class of x[s, ...] and y[s], and blur it as if the class had counts[C] samples."""
+    statistics = sampled_statistics(x, y, counts)
+    if blur:
+        geometry = blurred_geometry(statistics, x.shape[1:], rank, blur)
+    else:
+        scatters = tuple(Scatter(scatter.rows.double()) for scatter in statistics.scatters)
+        geometry = geometry_of(replace(statistics, scatters=scatters), rank=rank, size=rank)
+    return Gaussians(geometry.means, geometry.roots)
+
+
+def sampled_statistics(x: Tensor, y: Tensor, counts: Tensor) -> Statistics:
+    """Estimate the statistics of counts[C] samples like x[s, ...] and y[s]. A class that y lacks is empty.
+
+    A scatter has the float32 rows of at most `FITTED` samples, in an order from torch's global generator.
+    """
+    counts = counts * (y.bincount(minlength=len(counts)) > 0)
+    means, scatters = torch.zeros(len(counts), x[0].numel(), dtype=torch.float64), []
+    for label, count in enumerate(counts.tolist()):
+        rows = x[(y == label) & bool(count)].flatten(1)
+        means[label] = rows.sum(0) / max(len(rows), 1)
+        fitted = rows[torch.randperm(len(rows))[:FITTED]] - means[label].float()
+        scatters.append(Scatter(fitted).scaled(count / max(len(fitted), 1)))
+    return Statistics(counts.double(), means, tuple(scatters))
 
 
 def leading_axes(centred: Tensor, rank: int) -> tuple[Tensor, Tensor]:

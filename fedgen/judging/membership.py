@@ -1,12 +1,13 @@
 """Membership inference against the class means and principal axes that a generator holds.
 
-The axes of a class are combinations of its training samples. The fine detail of a member therefore lies closer to
-their span than that of another sample of the class.
+Exact axes of a class are combinations of its training samples. The fine detail of a member therefore lies closer to
+their span than that of another sample of the class. Against blurred statistics, `ReferenceAttack` is stronger. The
+audit runs both attacks, and reports the one with the higher AUC.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from math import sqrt
 
@@ -18,8 +19,9 @@ from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
-from fedgen.judging.baselines import Neighbours, leading_axes
-from fedgen.judging.roc import WIDEST, estimate_auc, true_positive_rate
+from fedgen.judging.baselines import Gaussians, Neighbours, fit_gaussians, leading_axes
+from fedgen.judging.reference_attack import ReferenceAttack
+from fedgen.judging.roc import WIDEST, Chance, estimate_auc, true_positive_rate
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
@@ -38,7 +40,12 @@ SPANNED = 1e-4
 MOST_COPIES = 0.25
 """The share of non-members that may be near copies of members before a comparison of the two shows nothing."""
 
-ADVICE = "Every client and every export has these statistics; a lower model.latent reveals less."
+CROSS_FITTED = 1.5
+"""The factor on the variance of an AUC if each half of the non-members is the reference for the other half."""
+
+SHIFTED = "test and training samples come from different distributions"
+
+ADVICE = "Every client and every export has these statistics; a higher model.networks.blur reveals less."
 
 
 @dataclass(frozen=True)
@@ -60,16 +67,17 @@ class MembershipAudit:
             return f"The generator's class statistics identify training samples: {reason}. {ADVICE}"
         if self.verdict.untested:
             return f"Whether the generator's class statistics identify training samples could not be tested: {reason}."
-        return f"One attack on the generator's class statistics found no leak, which is no guarantee: {reason}."
+        return f"The attacks on the generator's class statistics found no leak, which is no guarantee: {reason}."
 
     def to_json(self) -> dict[str, Json]:
         return {**asdict(self), "summary": self.summary}
 
 
-def audit_generator(constants: Tensors, dataset: Dataset, training: Tensor) -> MembershipAudit | None:
+def audit_generator(constants: Tensors, dataset: Dataset, training: Tensor, blur: float) -> MembershipAudit | None:
     """Audit a generator by its shared buffers, or return None if they hold no class statistics.
 
-    training int64[s] has the positions in the data set of the samples that participants hold.
+    training int64[s] has the positions in the data set of the samples that participants hold, and `blur` is the
+    strength with which the statistics were blurred.
     """
     if "generator.axes" not in constants:
         return None
@@ -77,13 +85,44 @@ def audit_generator(constants: Tensors, dataset: Dataset, training: Tensor) -> M
         return _untested("the training samples stay at the sites; audit a simulation of the experiment")
     means, axes = (constants[f"generator.{name}"].cpu().float() for name in ("means", "axes"))
     members, others = (dataset.x[training], dataset.y[training]), (dataset.test_x[:], dataset.test_y)
-    return audit_statistics(means, axes, members, others, dataset.classes)
+    return audit_statistics(means, axes, members, others, dataset.classes, blur)
+
+
+@dataclass(frozen=True)
+class AttackScores:
+    """{class: scores[2, n]} of n members and n non-members, and the factor on the variance of their AUC.
+
+    A higher score suggests membership. Scores are standardised within a class, in which both groups are equally large,
+    so that the class itself says nothing about membership.
+    """
+
+    by_class: dict[int, Tensor]
+    inflation: float = 1.0
+
+    @property
+    def pooled(self) -> Tensor:
+        return torch.cat([torch.empty(2, 0), *self.by_class.values()], 1).double()
+
+    @property
+    def auc(self) -> Chance:
+        auc = estimate_auc(*self.pooled.numpy())
+        return Chance(auc.value, self.inflation * auc.variance)
+
+    @property
+    def exposed(self) -> list[int]:
+        """The classes whose members rank significantly above their non-members."""
+        return [label for label, each in self.by_class.items() if _sigmas(each) > CLASS_SIGMAS * sqrt(self.inflation)]
 
 
 def audit_statistics(
-    means: Tensor, axes: Tensor, members: tuple[Tensor, Tensor], others: tuple[Tensor, Tensor], classes: Sequence[str]
+    means: Tensor,
+    axes: Tensor,
+    members: tuple[Tensor, Tensor],
+    others: tuple[Tensor, Tensor],
+    classes: Sequence[str],
+    blur: float = 0.0,
 ) -> MembershipAudit:
-    """Attack means[C, d] and axes[C, r, d], to tell the labelled samples `members` from `others`."""
+    """Attack means[C, d] and axes[C, r, d] with this `blur`, to tell the labelled samples `members` from `others`."""
     if not (means.isfinite().all() and axes.isfinite().all()):
         return _untested("they are not finite")
 
@@ -91,16 +130,24 @@ def audit_statistics(
     with isolated_rng():
         seed_rng(0)
         x, y = _distinct(*members)
-        other_x, other_y = (each[:COMPARED] for each in _distinct(*others, without=x))
+        other_x, other_y = _distinct(*others, without=x)
         if len(other_y) < FEWEST:
             return _untested(f"that needs {FEWEST} test samples that are not training samples, and got {len(other_y)}")
-        scores = _scores_by_class(means, axes, x, y, other_x, other_y)
-    if not scores:
-        return _untested("the attack needs test samples outside the span of their class's axes, and no class has any")
+        detail = _score_detail(means, axes, x, y, other_x[:COMPARED], other_y[:COMPARED])
+        shape = (-1, *members[0].shape[1:])
+        reference, control = _score_by_reference(
+            Gaussians(means, axes), blur, x.view(shape), y, other_x.view(shape), other_y
+        )
 
-    # 2. Measure how well the scores tell the two groups apart, over all classes.
-    member_scores, other_scores = torch.cat([*scores.values()], 1).double().numpy()
-    auc = estimate_auc(member_scores, other_scores)
+    # 2. Measure how well the stronger attack tells the two groups apart, over all classes. A reference also tells them
+    # apart if their distributions differ, and then counts only if it does significantly better than the control.
+    is_confounded = control.auc.value - control.auc.margin > 0.5 and not reference.auc.exceeds(control.auc)
+    attacks = [each for each in ([detail] if is_confounded else [detail, reference]) if each.by_class]
+    if not attacks:
+        return _untested(SHIFTED if is_confounded else "no class has both training samples and enough test samples")
+    strongest = max(attacks, key=lambda each: each.auc.value)
+    auc = strongest.auc
+    member_scores, other_scores = strongest.pooled.numpy()
     caught = true_positive_rate(member_scores, other_scores)
     count = len(member_scores)
     found = f"membership inference on {count:,} training and as many test samples has an AUC of {auc.value:.2f}"
@@ -110,19 +157,20 @@ def audit_statistics(
 
     # 3. A significant leak fails, even in a single class. Finding none counts only if the attack could have found one,
     # so every reason to doubt that makes the verdict "untested".
-    exposed = [label for label, pairs in scores.items() if _sigmas(pairs) > CLASS_SIGMAS]
-    untried = [label for label in y.unique().tolist() if label not in scores or len(scores[label].T) < FEWEST_PER_CLASS]
+    exposed = [label for attack in attacks for label in attack.exposed]
+    tried = {label for attack in attacks for label, each in attack.by_class.items() if len(each.T) >= FEWEST_PER_CLASS}
+    untried = [label for label in y.unique().tolist() if label not in tried]
     if auc.value - auc.margin > 0.5 or (caught is not None and caught.sure):
         verdict = Verdict("fails", found)
     elif exposed:
         verdict = Verdict("fails", f"the class {classes[exposed[0]]!r} is exposed, although over all classes {found}")
     elif auc.value + auc.margin > 0.5 + WIDEST:
         verdict = Verdict("untested", f"the samples are too few to rule out an AUC of {0.5 + WIDEST}; {found}")
-    elif auc.value + auc.margin < 0.5:
-        verdict = Verdict("untested", f"test and training samples come from different distributions; {found}")
+    elif is_confounded or detail.auc.value + detail.auc.margin < 0.5:
+        verdict = Verdict("untested", f"{SHIFTED}; {found}")
     elif untried:
-        obstacle = f"the class {classes[untried[0]]!r} has too few test samples outside the span of its axes"
-        verdict = Verdict("untested", f"{obstacle}, or too few training samples; {found}")
+        obstacle = f"the class {classes[untried[0]]!r} has too few test or training samples"
+        verdict = Verdict("untested", f"{obstacle}; {found}")
     elif Neighbours.of(other_x[:200], x).copies() > MOST_COPIES:
         verdict = Verdict("untested", f"many test samples are near copies of training samples; {found}")
     else:
@@ -143,27 +191,54 @@ def _distinct(x: Tensor, y: Tensor, without: Tensor | None = None) -> tuple[Tens
     return x[places], y.cpu()[places]
 
 
-def _scores_by_class(
-    means: Tensor, axes: Tensor, x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor
-) -> dict[int, Tensor]:
-    """Return {class: scores[2, n]} of n members and n non-members. A higher score suggests membership.
+def _candidates(x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor, half: int) -> Iterator[tuple[int, Tensor]]:
+    """Yield each class with [2, n, d], equally many members and non-members from the even or the odd positions."""
+    for label in other_y[half::2].unique().tolist():
+        groups = x[half::2][y[half::2] == label], other_x[half::2][other_y[half::2] == label]
+        if count := min(map(len, groups)):
+            yield label, torch.stack([group[:count].flatten(1) for group in groups])
 
-    Each half of the non-members is scored with the common axes of the other half. Scores are standardised within a
-    class, in which both groups are equally large, so that the class itself says nothing about membership.
+
+def _join_halves(scores: dict[int, list[Tensor]], inflation: float = 1.0) -> AttackScores:
+    return AttackScores({label: torch.cat(halves, 1) for label, halves in sorted(scores.items())}, inflation)
+
+
+def _score_by_reference(
+    released: Gaussians, blur: float, x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor
+) -> tuple[AttackScores, AttackScores]:
+    """Attack the released Gaussians, and as a control those of the members that are not being scored.
+
+    The reference for each half of the candidates has all other non-members.
     """
+    counts, rank = y.bincount(minlength=len(released.means)), released.axes.shape[1]
+    scores: dict[int, list[Tensor]] = {}
+    control_scores: dict[int, list[Tensor]] = {}
+    for half in (0, 1):
+        is_reference = counts[other_y] > 0
+        is_reference[half:COMPARED:2] = False
+        sizes = other_y[is_reference].bincount(minlength=len(counts))
+        if len(y) < 2 or sizes.max() < 2:
+            continue
+        attack = ReferenceAttack.of(other_x[is_reference], other_y[is_reference], counts, rank, blur)
+        control = fit_gaussians(x[1 - half :: 2], y[1 - half :: 2], counts, rank, blur)
+        for label, pairs in _candidates(x, y, other_x[:COMPARED], other_y[:COMPARED], half):
+            if sizes[label] >= 2:
+                for found, gaussians in ((scores, released), (control_scores, control)):
+                    found.setdefault(label, []).append(attack.scores(gaussians, label, pairs.flatten(0, 1)).view(2, -1))
+    return _join_halves(scores, CROSS_FITTED), _join_halves(control_scores, CROSS_FITTED)
+
+
+def _score_detail(means: Tensor, axes: Tensor, x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor) -> AttackScores:
+    """Score each half of the candidates by their fine detail, which the other half of the non-members defines."""
     scores: dict[int, list[Tensor]] = {}
     for half in (0, 1):
         detail = FineDetail.of(other_x[1 - half :: 2])
-        for label in other_y[half::2].unique().tolist():
-            groups = x[half::2][y[half::2] == label], other_x[half::2][other_y[half::2] == label]
-            if not (count := min(map(len, groups))):
-                continue
-            centred = torch.stack([group[:count] for group in groups]) - means[label]
-            outside = _share_outside(detail(centred), detail(axes[label]))
+        for label, pairs in _candidates(x, y, other_x, other_y, half):
+            outside = _share_outside(detail(pairs - means[label]), detail(axes[label]))
             if SPANNED < outside[1].median() < 1:
                 score = -outside.clamp_min(SPANNED).log()
                 scores.setdefault(label, []).append((score - score.mean()) / score.std().clamp_min(1e-6))
-    return {label: torch.cat(halves, 1) for label, halves in sorted(scores.items())}
+    return _join_halves(scores)
 
 
 @dataclass(frozen=True, eq=False)

@@ -23,6 +23,7 @@ from fedgen.generative.objectives.adc import Adc
 from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
+from fedgen.judging.judge import SampleEvaluator
 from fedgen.server.cli import main
 from fedgen.server.samples import standalone
 from fedgen.server.samples.trained import generators_of_run
@@ -30,6 +31,7 @@ from fedgen.server.samples.trained import generators_of_run
 pytestmark = pytest.mark.usefixtures("brief_features")
 
 NETWORKS = {"name": "gaussian_residual", "channels": 4}
+EXACT = {"networks": NETWORKS | {"blur": 0.0}}
 EVALUATION = {"classifiers": ["knn"], "judged": 200}
 
 
@@ -61,7 +63,7 @@ def events(result):
 
 @pytest.mark.extra
 def test_training_begins_at_the_gaussians_of_the_pooled_classes(gan, run_in):
-    experiment = gan(rounds=0, model={"latent": 64, "output": "linear"}, data={"clients": 2})
+    experiment = gan(rounds=0, model={"latent": 64, "output": "linear", **EXACT}, data={"clients": 2})
     result = run_in(experiment)
     x, y = Federation(experiment).real
     real = x[y == 3].flatten(1).numpy()
@@ -70,6 +72,36 @@ def test_training_begins_at_the_gaussians_of_the_pooled_classes(gan, run_in):
     np.testing.assert_allclose(samples.mean(0), real.mean(0), atol=0.03)
     expected = np.cov(real.T, bias=True)
     assert np.linalg.norm(np.cov(samples.T) - expected) < 0.2 * np.linalg.norm(expected)
+
+
+@pytest.mark.extra
+def test_by_default_a_run_keeps_only_blurred_statistics_and_blurs_its_baseline(gan, run_in, tmp_path, monkeypatch):
+    seeds, default_rng = [], np.random.default_rng
+    monkeypatch.setattr(np.random, "default_rng", lambda seed=None: seeds.append(seed) or default_rng(seed))
+    exact = run_in(gan(rounds=0, model=EXACT), "exact")
+    seeds.clear()
+    blurred = run_in(gan(rounds=0, tracking={"report": True}), "blurred")
+    fedgen.export(blurred.folder, tmp_path / "export")
+    assert generators_of_run(exact.folder).membership.auc > generators_of_run(blurred.folder).membership.auc + 0.08
+
+    x, y = Federation(gan()).real
+    test = Federation(gan()).dataset
+    for result, blur in ((exact, 0.0), (blurred, 1.0)):
+        expected = SampleEvaluator(classifiers=("knn",), samples=200, blur=blur).baselines(
+            x, y, test.test_x, test.test_y, 10
+        )
+        assert expected.items() <= result.metrics.items()
+    assert exact.metrics["baseline_gaussian_knn_accuracy"] != blurred.metrics["baseline_gaussian_knn_accuracy"]
+
+    files = [path for folder in (blurred.folder, tmp_path / "export") for path in folder.rglob("*") if path.is_file()]
+    stored = b"".join(path.read_bytes() for path in files)
+    seed = next(seed for seed in seeds if isinstance(seed, int) and seed > 2**128)
+    for secret in (seed.to_bytes(32), f"{seed:x}".encode(), str(seed).encode()):
+        assert secret not in stored
+    for name in ("generator.means", "generator.axes"):
+        for result in (exact, blurred):
+            values = constants(result)[name].flatten()[18:22].numpy().tobytes()
+            assert (values in stored) == (result is blurred)
 
 
 @pytest.mark.extra
@@ -118,14 +150,16 @@ class Bright(BaseAttack):
 
 @pytest.mark.extra
 def test_a_robust_rule_bounds_forged_statistics(gan, run_in):
-    forged = {"byzantine": {"attack": Bright, "clients": 1}, "data": {"clients": 6}}
-    honest = constants(run_in(gan(rounds=0, data={"clients": 6}), "honest"))["generator.means"]
+    forged = {"byzantine": {"attack": Bright, "clients": 1}, "data": {"clients": 6}, "model": EXACT}
+    honest = constants(run_in(gan(rounds=0, data={"clients": 6}, model=EXACT), "honest"))["generator.means"]
     errors = {
         rule: (constants(run_in(gan(rounds=0, aggregation={"rule": rule}, **forged), rule))["generator.means"] - honest)
         for rule in ("mean", "median")
     }
     assert errors["mean"].abs().max() > 5
     assert errors["median"].abs().max() < 0.2
+    blurred = run_in(gan(rounds=0, aggregation={"rule": "median"}, **forged | {"model": {}}), "blurred")
+    assert (constants(blurred)["generator.means"] - honest).abs().max() < 0.4
 
 
 @pytest.mark.parametrize(
@@ -155,7 +189,7 @@ def test_a_run_exports_its_statistics_once(gan, run_in, tmp_path, method, mode, 
     folder = fedgen.export(whole.folder, tmp_path / "export")
     assert torch.equal(load_file(folder / "generator.safetensors")["axes"], constants(whole)["generator.axes"])
     membership = fedgen.load_generator(folder).card["membership"]
-    assert membership["verdict"]["outcome"] == "fails"
+    assert membership["auc"] < 0.65
     for page in (whole.report, folder / "README.md"):
         assert f"AUC of {membership['auc']:.2f}" in page.read_text()
     expected = fedgen.sample(whole.folder, 20, "balanced").x
@@ -166,7 +200,7 @@ def test_a_run_exports_its_statistics_once(gan, run_in, tmp_path, method, mode, 
 @pytest.mark.extra
 def test_every_command_that_describes_a_release_states_the_membership_audit(gan, run_in, tmp_path, capsys):
     data = {"validation": 0.5, "standardise": True}
-    result = run_in(gan(rounds=0, data=data, model={"output": "linear"}, tracking={"report": True}))
+    result = run_in(gan(rounds=0, data=data, model={"output": "linear", **EXACT}, tracking={"report": True}))
     run = generators_of_run(result.folder)
     assert run.membership.auc > 0.75  # validation samples would dilute it, if they counted as members
     assert run.membership.summary in (result.folder / "exhibits.jsonl").read_text().replace("\\u00b1", "±")

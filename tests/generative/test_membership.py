@@ -5,6 +5,7 @@ import pytest
 import torch
 from sklearn.metrics import roc_auc_score
 
+from fedgen.judging.baselines import fit_gaussians
 from fedgen.judging.membership import audit_statistics
 
 NAMES = ("cat", "dog", "bird")
@@ -63,6 +64,22 @@ MEMBERS, OTHERS = draw([500, 500], 1), draw([500, 500], 2)
 MEANS, AXES = statistics(*draw([100, 100], 0), 16)
 
 
+def test_the_reference_finds_members_although_the_axes_span_all_samples():
+    members, others = draw([100, 100], 0), draw([600, 600], 1)
+    released = fit_gaussians(*members, torch.tensor([100, 100]), 48, 0.0)
+    audit = audit_statistics(released.means, released.axes, members, others, NAMES)
+    assert audit.verdict.fails
+    assert audit.auc > 0.7
+
+
+@pytest.mark.parametrize("blur", [0.0, 1.0])
+def test_a_reference_from_another_distribution_raises_no_alarm(blur):
+    unrelated = fit_gaussians(*draw([500, 500], 3), torch.tensor([500, 500]), 48, blur)
+    audit = audit_statistics(unrelated.means, unrelated.axes, MEMBERS, (OTHERS[0] + 0.5, OTHERS[1]), NAMES, blur)
+    assert audit.verdict.untested
+    assert "different distributions" in audit.summary
+
+
 @pytest.mark.parametrize(
     ("axes", "others", "reason"),
     [
@@ -76,11 +93,9 @@ MEANS, AXES = statistics(*draw([100, 100], 0), 16)
             (OTHERS[0] + 2 * (OTHERS[0][:, None, :16] @ AXES[OTHERS[1]])[:, 0], OTHERS[1]),
             "different distributions",
         ),
-        (statistics(*MEMBERS, 64)[1], OTHERS, "outside the span"),
-        (0 * AXES, OTHERS, "outside the span"),
         (AXES / 0, OTHERS, "not finite"),
     ],
-    ids=["tiny", "same", "few", "rare-class", "near-copies", "shifted", "full-rank", "no-axes", "infinite"],
+    ids=["tiny", "same", "few", "rare-class", "near-copies", "shifted", "infinite"],
 )
 def test_an_attack_that_could_not_have_shown_a_leak_is_untested(axes, others, reason):
     audit = audit_statistics(MEANS, axes, MEMBERS, others, NAMES)
@@ -88,9 +103,15 @@ def test_an_attack_that_could_not_have_shown_a_leak_is_untested(axes, others, re
     assert reason in audit.summary
 
 
+def test_test_samples_of_other_classes_show_nothing():
+    members, others = draw([100, 0], 0), draw([0, 100], 1)
+    assert "no class has both" in audit_statistics(MEANS, AXES, members, others, NAMES).summary
+
+
 @pytest.mark.parametrize("shape", [(1,), (3,), (1, 2, 2), (4, 5, 7)])
 def test_samples_of_any_shape_get_a_verdict(shape):
     members, others = (draw([60, 60], seed, torch.Size(shape).numel()) for seed in (0, 1))
     shaped = [(x.view(-1, *shape), y) for x, y in (members, others)]
     audit = audit_statistics(*statistics(*members, 8), *shaped, NAMES)
-    assert audit.verdict.outcome == ("fails" if len(members[0].T) > 8 else "untested")
+    assert audit.verdict.fails == (len(members[0].T) > 8)
+    assert 0.4 < audit.auc <= 1

@@ -328,6 +328,12 @@ GENERATORS = {
     "fedsyn, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), federation={"rounds": 2}, in_ci=""),
     "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}),
     "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}),
+    "fedsyn, robust Gaussian start": case(
+        gan(GAUSSIAN, "fedsyn"), *CLIPPED, federation={"rounds": 2}, in_ci="collective"
+    ),
+    "fedsyn in gossip, robust Gaussian start": case(
+        gan(GAUSSIAN, "fedsyn"), RING, rule("median", f=0), federation={"rounds": 2}, in_ci="collective"
+    ),
 }
 
 SHARED = {"training": {**SPSA["training"], "method": {"name": "spsa", "shared": True, "samples": 80}}}

@@ -32,8 +32,8 @@ class GaussianResidual(GanNetworks):
 
     x = start + U-Net(start, y), start = mean_y + sum_m z_m sqrt(lambda_ym) axis_ym, m = 1 .. latent
 
-    The means and principal axes are pooled from the clients before round 0. The U-Net's last layer starts at zero, so
-    training begins at the Gaussian.
+    The means and principal axes are pooled from the clients before round 0, and blurred against membership inference.
+    The U-Net's last layer starts at zero, so training begins at the Gaussian.
     """
 
     channels: Annotated[
@@ -43,6 +43,15 @@ class GaussianResidual(GanNetworks):
     anchor: Annotated[
         float, Field(ge=0, description="weight of the loss that keeps the Gaussian's coarse layout; less for long runs")
     ] = 10.0
+    blur: Annotated[
+        float,
+        Field(
+            ge=0,
+            le=1000,
+            description="strength of the noise that hides training images in the class statistics, which is not "
+            "differential privacy; 0: exact statistics",
+        ),
+    ] = 1.0
 
     def generator(self, latent: int, classes: int, shape: Shape) -> nn.Module:
         residual = ResidualNetwork(classes, shape, self._channels(shape)[: None if self.deep else -1])
@@ -51,7 +60,7 @@ class GaussianResidual(GanNetworks):
                 f"model.networks 'gaussian_residual': {latent} principal axes for each of {classes} classes take more "
                 "than 1 GiB; lower model.latent, or the size of the images"
             )
-        return GaussianGenerator(latent, classes, shape, residual, self.anchor)
+        return GaussianGenerator(latent, classes, shape, residual, self.anchor, self.blur)
 
     def discriminator(self, shape: Shape) -> nn.Module:
         channels = self._channels(shape)
