@@ -10,7 +10,8 @@ FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 
 from __future__ import annotations
 
-from benchmarks.cifar.gans import fedsyn, fedsyn_hour, membership
+from benchmarks.cifar.gans import fedsyn, fedsyn_hour
+from benchmarks.cifar.membership import membership
 from benchmarks.cifar.methods import gossip
 from benchmarks.cifar.synthetic import equal_time, synthetic, synthetic_gaussian
 from benchmarks.helpers.harness import run_benchmark

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from math import nan
 from pathlib import Path
 
 import numpy as np
@@ -19,12 +18,13 @@ from benchmarks.helpers.harness import ROOT, spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, sample
 from fedgen.judging.baselines import sample_gaussians
-from fedgen.server.samples.trained import generators_of_run
 
 Changes = Mapping[str, object]
 
-TWO_CLASSES: Changes = {"data.partition": {"name": "classes", "per_client": 2}}
+EXACT: Changes = {"model.networks": {"name": "gaussian_residual", "blur": 0.0}}
+TWO_CLASSES: Changes = {**EXACT, "data.partition": {"name": "classes", "per_client": 2}}
 FREQUENT: Changes = {
+    **EXACT,
     "training.steps": 5,
     "training.compression": "none",
     "training.method.ema": 0.96,
@@ -32,26 +32,27 @@ FREQUENT: Changes = {
 }
 LONG: Changes = {
     **FREQUENT,
-    "model.networks": {"name": "gaussian_residual", "channels": 40, "deep": True, "anchor": 3.0},
+    "model.networks": {"name": "gaussian_residual", "channels": 40, "deep": True, "anchor": 3.0, "blur": 0.0},
     "training.method.ema": 0.98,
     "federation.rounds": 1300,
 }
 GENERATORS: dict[str, Changes] = {
     "FedSyn": {},
-    "FedSyn, two classes each": TWO_CLASSES,
-    "FedSyn, 280 rounds of 5 steps": FREQUENT,
-    "FedSyn, 280 rounds of 5 steps, two classes each": {**FREQUENT, **TWO_CLASSES},
-    "FedSyn, 32 axes": {"model.latent": 32},
+    "FedSyn, exact": EXACT,
+    "FedSyn, exact, two classes each": TWO_CLASSES,
+    "FedSyn, exact, 280 rounds of 5 steps": FREQUENT,
+    "FedSyn, exact, 280 rounds of 5 steps, two classes each": {**FREQUENT, **TWO_CLASSES},
+    "FedSyn, exact, 32 axes": {**EXACT, "model.latent": 32},
 }
-REAL = "real images"
-BASELINES = (REAL, "Gaussian baseline")
+REAL, BLURRED = "real images", "Gaussian baseline"
+EXACT_BASELINES = (REAL, "Gaussian baseline, exact")
 COLUMNS = ("CNN", "ResNet-8", "CPU s", "MB per client")
 
 
 def fedsyn(seeds: list[int], tiny: bool) -> str:
     """examples/fedsyn-cifar.toml on 10,000 images. Accuracy in % on 2,000 test images of a CNN trained on 5,000
     samples, and of a ResNet-8 trained on 20,000 for 2,000 steps. The row of real images uses all 10,000."""
-    rows = [_row(name, [baseline_figures(name, seed, tiny) for seed in seeds]) for name in BASELINES]
+    rows = [_row(name, [baseline_figures(name, seed, tiny) for seed in seeds]) for name in (*EXACT_BASELINES, BLURRED)]
     rows += [_row(name, [figures(changes, seed, tiny) for seed in seeds]) for name, changes in GENERATORS.items()]
     return table(("trained on", *COLUMNS), rows)
 
@@ -59,34 +60,11 @@ def fedsyn(seeds: list[int], tiny: bool) -> str:
 def fedsyn_hour(seeds: list[int], tiny: bool) -> str:
     """Larger networks on all 50,000 images, with the first seed. Accuracy in % on 10,000 test images of a CNN trained
     on 5,000 samples, and of a ResNet-8 trained on 50,000 for 4,000 steps."""
-    rows = [_row(name, [baseline_figures(name, seeds[0], tiny, whole=True)]) for name in BASELINES]
-    rows.append(_row("FedSyn", [figures(LONG, seeds[0], tiny, whole=True)]))
+    rows = [_row(name, [baseline_figures(name, seeds[0], tiny, whole=True)]) for name in EXACT_BASELINES]
+    rows.append(_row("FedSyn, exact", [figures(LONG, seeds[0], tiny, whole=True)]))
     if not tiny:
         save_grid(generator(LONG, seeds[0], tiny, whole=True), ROOT / "docs/images/fedsyn-cifar.png")
     return table(("trained on", *COLUMNS), rows)
-
-
-def membership(seeds: list[int], tiny: bool) -> str:
-    """The membership audit of the class statistics, after the setup exchange of examples/fedsyn-cifar.toml."""
-    rows = []
-    for whole, axes in ((False, 128), (False, 32), (False, 8), (True, 128), (True, 32)):
-        audits = [audit_figures(axes, seed, tiny, whole) for seed in seeds]
-        aucs, found = ([each[name] for each in audits] for name in ("AUC", "found"))
-        rows.append(("50,000" if whole else "10,000", axes, spread(aucs, 2), spread(found)))
-    return table(("training images", "axes per class", "AUC", "found at 1 % false positives, %"), rows)
-
-
-def audit_figures(axes: int, seed: int, tiny: bool, whole: bool) -> Figures:
-    """Pool this many axes per class, and attack them."""
-
-    def measure() -> Figures:
-        result = generator({"model.latent": axes, "federation.rounds": 0}, seed, tiny, whole)
-        audit = generators_of_run(result.folder).membership
-        assert audit is not None
-        auc, found = (nan if each is None else each for each in (audit.auc, audit.true_positive_rate))
-        return {"AUC": auc, "found": 100 * found}
-
-    return kept_figures(tiny, ("audit", axes, seed, whole), measure)
 
 
 def _row(name: str, by_seed: Sequence[Figures]) -> list[str]:
@@ -136,7 +114,7 @@ def baseline_figures(name: str, seed: int, tiny: bool, whole: bool = False) -> F
 
     def draw() -> tuple[Tensor, Tensor]:
         real = images_of(_dataset(tiny, whole), "train")
-        return real if name == REAL else sample_gaussians(*real, _count(tiny, whole), seed)
+        return real if name == REAL else sample_gaussians(*real, _count(tiny, whole), seed, float(name == BLURRED))
 
     return _accuracies(name, draw, seed, tiny, whole)
 

@@ -45,9 +45,9 @@ def folder(tiny: bool) -> Path:
     return root
 
 
-def read(root: Path, per_class: int | None = None) -> tuple[np.ndarray, np.ndarray]:
-    """Return uint8[s, 32, 32, 3] and the labels of the first images of each class."""
-    files = [sorted(path.glob("*.jpg"))[:per_class] for path in sorted(root.iterdir())]
+def read(root: Path, per_class: int | None = None, skipped: int = 0) -> tuple[np.ndarray, np.ndarray]:
+    """Return uint8[s, 32, 32, 3] and the labels of the first images of each class, after the `skipped` ones."""
+    files = [sorted(path.glob("*.jpg"))[skipped:][:per_class] for path in sorted(root.iterdir())]
     x = np.stack([np.asarray(Image.open(file)) for of_class in files for file in of_class])
     return x, np.repeat(np.arange(len(files)), [len(of_class) for of_class in files])
 
@@ -57,11 +57,11 @@ def home(tiny: bool) -> Path:
     return Path(SCRATCH.name) if tiny else ROOT / "runs" / "cifar"
 
 
-def subset(tiny: bool, train: int, test: int) -> dict[str, str]:
-    """Return the data set of the first `train` and `test` images of each class."""
-    path = home(tiny) / f"cifar-{train}-{test}.npz"
+def subset(tiny: bool, train: int, test: int, skipped: int = 0) -> dict[str, str]:
+    """Return the data set of the first `train` and `test` images of each class, after `skipped` training images."""
+    path = home(tiny) / f"cifar-{train}-{test}{f'-after-{skipped}' if skipped else ''}.npz"
     if not path.exists():
-        (x, y), (test_x, test_y) = read(folder(tiny) / "train", train), read(folder(tiny) / "test", test)
+        (x, y), (test_x, test_y) = read(folder(tiny) / "train", train, skipped), read(folder(tiny) / "test", test)
         path.parent.mkdir(parents=True, exist_ok=True)
         np.savez(path, x_train=x, y_train=y, x_test=test_x, y_test=test_y)
     return {"name": "images", "path": str(path)}

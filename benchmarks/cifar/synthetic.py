@@ -47,7 +47,7 @@ def generator(tiny: bool, seed: int) -> Result:
         seed,
         160,
         {},
-        model={"name": "gan", "networks": "gaussian_residual"},
+        model={"name": "gan", "networks": {"name": "gaussian_residual", "blur": 0.0}},
         training={
             "method": {"name": "fedsyn", "ema": 0.94, "classifiers": ["logistic"], "judged": 60 if tiny else 500},
             "optimizer": {"name": "adam", "lr": 1.5e-3, "beta1": 0.5, "beta2": 0.99},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from itertools import product
 from math import isnan, nan
 
 from benchmarks.fedsyn.findings import Finding, run_cached
@@ -24,29 +25,34 @@ TRAINERS: dict[str, Tables] = {
     "fedsyn in gossip": {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring", "seed_agreement": False}},
     "servergen": {"training": {"method": {"name": "servergen", "generator_batch": 32}}},
 }
+BLURS = {"blurred": 1.0, "exact": 0.0}
 TINY: Tables = {"federation": {"rounds": 1}}
 
 
 def mnist(seeds: list[int], tiny: bool) -> str:
     """examples/fedsyn-mnist.toml, with other images for each seed. A CNN's accuracy in % on 10,000 test images."""
-    found = []
-    for seed in seeds:
+
+    def run(seed: int, blur: float) -> Finding:
         dataset = "digits" if tiny else {"name": "benchmarks.fedsyn.setting:Mnist3000", "seed": seed}
-        found.append(run_cached(seed, example("fedsyn-mnist"), {"data": {"dataset": dataset}}, TINY if tiny else {}))
-    return table(COLUMNS, [cells(found, "cnn")])
+        return run_cached(seed, example("fedsyn-mnist", blur), {"data": {"dataset": dataset}}, TINY if tiny else {})
+
+    rows = [[form, *cells([run(seed, blur) for seed in seeds], "cnn")] for form, blur in BLURS.items()]
+    return table(("statistics", *COLUMNS), rows)
 
 
 def digits(seeds: list[int], tiny: bool) -> str:
     """examples/fedsyn.toml, trained in three ways. A 3-NN's accuracy in % on 360 test images."""
-    rows = [
-        [name, *cells([run_cached(seed, example("fedsyn"), changes, TINY if tiny else {}) for seed in seeds], "knn")]
-        for name, changes in TRAINERS.items()
-    ]
-    return table(("method", *COLUMNS), rows)
+    rows = []
+    for (name, changes), (form, blur) in product(TRAINERS.items(), BLURS.items()):
+        found = [run_cached(seed, example("fedsyn", blur), changes, TINY if tiny else {}) for seed in seeds]
+        rows.append([name, form, *cells(found, "knn")])
+    return table(("method", "statistics", *COLUMNS), rows)
 
 
-def example(name: str) -> Tables:
-    return tomllib.loads((ROOT / f"examples/{name}.toml").read_text())
+def example(name: str, blur: float) -> Tables:
+    tables = tomllib.loads((ROOT / f"examples/{name}.toml").read_text())
+    tables["model"]["networks"]["blur"] = blur
+    return tables
 
 
 def cells(found: list[Finding], classifier: str) -> list[str]:

@@ -69,7 +69,7 @@ def classifier(seed: int, tiny: bool) -> Result:
     if tiny:
         return stage("2-classifier.toml", seed, {"data.synthetic": {}}, tiny)
     domain = {"data.dataset.domain": "mnist"}
-    generator = stage("1-generator.toml", seed, domain, tiny)
+    generator = stage("1-generator.toml", seed, domain | {"model.networks.blur": 0.0}, tiny)
     return stage("2-classifier.toml", seed, domain | {"data.synthetic.generator": str(generator.folder)}, tiny)
 
 

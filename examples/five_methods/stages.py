@@ -30,7 +30,8 @@ class Stages:
 
     Attributes:
         domains: The changes to `data.dataset` before the shift, and after it.
-        changes: The user's changes to every stage, which take precedence over `domains` and `quick`.
+        changes: The user's changes to every stage, which take precedence over `domains` and `quick`. Those to
+            `model.networks` concern only the generator.
         quick: Whether the stages are shortened by `QUICK`.
     """
 
@@ -71,7 +72,8 @@ class Stages:
 
     def _load(self, file: Path, inputs: Changes, changes: Changes) -> fedgen.Experiment:
         shorter = QUICK[file] if self.quick else {}
-        return fedgen.load_experiment(file, merge_changes(inputs, shorter, self.changes, changes))
+        common = {key: value for key, value in self.changes.items() if file == GENERATOR or "model.networks" not in key}
+        return fedgen.load_experiment(file, merge_changes(inputs, shorter, common, changes))
 
     def _run(self, experiment: fedgen.Experiment) -> fedgen.Result:
         """Run a stage in a folder that is named after its settings and data. An earlier run is reused, or resumed."""

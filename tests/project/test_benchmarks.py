@@ -92,9 +92,9 @@ def test_tiny_preset_of_cifar_prints_its_tables() -> None:
         (
             "variance correction",
             "FedAvg, half Gaussian baseline",
-            "FedSyn, two classes each |",
+            "FedSyn, exact, two classes each |",
             "CNN | ResNet-8",
-            "axes per class | AUC",
+            "statistics | AUC",
             "FedProx",
         ),
     )
