@@ -163,6 +163,7 @@ def test_classes_without_variance_have_no_axes(count):
     assert torch.equal(blurred_geometry(statistics, (1, 2, 2), 3, 1.0).roots, torch.zeros(2, 3, 4))
 
 
+@pytest.mark.extra
 def test_the_audit_finds_less_as_the_strength_grows():
     x, y = (each[torch.randperm(1797, generator=torch.Generator().manual_seed(0))] for each in DIGITS)
     statistics, aucs = statistics_of(x[:500].flatten(1), y[:500], 10), []
