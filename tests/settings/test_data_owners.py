@@ -59,6 +59,12 @@ def test_another_number_of_clients_is_refused_and_names_the_partition(tmp_path):
         Federation(experiment)
 
 
+def test_the_owners_of_a_regression_are_counted(tmp_path):
+    table = write_table(tmp_path, "client") | {"label": "pulse"}
+    data = Experiment(data={"dataset": table}, model={"loss": "mean_squared_error"}).data
+    assert (data.clients, data.partition.name) == (3, "natural")
+
+
 def test_an_ignored_column_names_no_owners(tmp_path):
     data = Experiment(data={"dataset": write_table(tmp_path, "client") | {"ignore": ["client"]}}).data
     assert (data.clients, data.partition.name) == (100, "dirichlet")
