@@ -37,6 +37,12 @@ def target_scaling_of(weights: str | None, dataset: Dataset) -> Scaling | None:
     return earlier if earlier and len(earlier.mean) == dataset.targets.outputs else None
 
 
+def has_other_targets(weights: str | None, dataset: Dataset) -> bool:
+    """Return whether a run or export predicted another number of outputs, so that its head is replaced."""
+    preparation = _read_preparation(weights)
+    return preparation is not None and preparation.targets.outputs != dataset.targets.outputs
+
+
 def split_seed_of(weights: str | None, dataset: Dataset, settings: Mapping[str, object]) -> int | None:
     """Return the earlier seed of the split if the data are the same, by their hash or their `data.dataset`."""
     if weights is None:

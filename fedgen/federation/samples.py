@@ -144,7 +144,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     }
     rules = rule_for_inputs(experiment), rule_for_targets(experiment)
     if any(rules):
-        weights = experiment.model.weights if "weights" in rules else None
+        weights = experiment.model.weights if {"weights", "weights_or_new_head"} & {*rules} else None
         settings["scaling"] = (*rules, weights, data.standardise_images, normalises_itself(experiment))
     if experiment.training.compute_loss:
         settings["label"] = data.label

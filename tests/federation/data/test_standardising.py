@@ -105,6 +105,22 @@ def test_a_run_takes_the_statistics_of_its_start(houses, label, start, tmp_path)
     assert metrics["accuracy" if label == "dear" else "r_squared"] > 0.9
 
 
+def test_a_new_head_gets_the_statistics_of_its_own_targets(houses, tmp_path):
+    first = run(experiment_of(houses[0], model={"name": "mlp"}, federation={"rounds": 1}), tmp_path / "classifier")
+    model = {**REGRESSION, "name": "mlp", "weights": str(first.folder)}
+    later = run(experiment_of(houses[0], "price", model=model, training={"optimizer": {"lr": 0.02}}), tmp_path / "run")
+    assert later.metrics["r_squared"] > 0.9
+    assert fedgen.resume(later.folder, rounds=16, progress=False).metrics["r_squared"] > 0.9
+
+
+def test_the_samples_of_an_earlier_regression_are_compared(houses, tmp_path):
+    first = run(experiment_of(houses[0], "price", federation={"rounds": 1}), tmp_path / "run")
+    rows = houses[1][houses[1][:, 0] > 110]
+    np.savetxt(tmp_path / "large.csv", rows, "%.4f", ",", header="area,year,rate,price,dear", comments="")
+    later = experiment_of(tmp_path / "large.csv", "price", model={**REGRESSION, "weights": str(first.folder)})
+    assert "its run trained on" in " ".join(run(later, tmp_path / "later").warnings)
+
+
 def test_foreign_weights_get_the_numbers_as_they_are(houses, tmp_path):
     first = run(experiment_of(houses[0], federation={"rounds": 1}), tmp_path / "run")
     save_file(first.model().state_dict(), tmp_path / "foreign.safetensors")
