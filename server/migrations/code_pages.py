@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from pathlib import Path
 
 from fedgen import registry
@@ -22,20 +21,20 @@ CODECS = {"Big5": "big5hkscs", "GB 18030": "gb18030", "EUC-JP": "euc_jis_2004"}
 
 
 def with_code_page(folder: Path, experiment: Experiment) -> Experiment:
-    """Set `encoding` if it is unset, the run's notes name one code page, and all its files still need it."""
+    """Set `encoding` if it is unset, the run's notes name one code page, and that page reads all its files."""
     tables = experiment.model_dump(include={"data"})
     key = encoding_key(tables)
     if not key or get(tables, key) is not None:
         return experiment
     pages = {page for event in events_with(folder, b"UTF-8, and read as") for page in NOTE.findall(str(event))}
-    if len(pages) != 1 or not _lacks_utf8_files(experiment):
+    if len(pages) != 1 or not _needs_code_page(experiment):
         return experiment
     (page,) = pages
     dataset = get(put(tables, key, CODECS.get(page, page.replace("Windows-", "cp"))), "data.dataset")
     return with_values(experiment, data={"dataset": dataset})
 
 
-def _lacks_utf8_files(experiment: Experiment) -> bool:
+def _needs_code_page(experiment: Experiment) -> bool:
     """Look at the files themselves: the notes leave out their folders, and they may have been saved again."""
     parameters = dict(dataset_before_encoding(experiment.model_dump(include={"data"})))
     try:
@@ -43,8 +42,13 @@ def _lacks_utf8_files(experiment: Experiment) -> bool:
         paths = source.file_paths(data_folder(experiment.runtime.data_dir))
     except SettingError:  # whatever needs the data reports it
         return False
+    is_needed = False
     for path in paths:
-        with suppress(SettingError):
-            read_text(path)
+        try:
+            text = read_text(path)
+        except SettingError:
+            is_needed = True
+            continue
+        if not text.marked and not text.content.isascii():  # UTF-8, which a code page would misread
             return False
-    return True
+    return is_needed

@@ -55,6 +55,13 @@ def test_other_bytes_are_refused_with_their_line(read, pack, tmp_path):
         read(tmp_path / "edges")
 
 
+@pytest.mark.parametrize("read", [read_text, lambda path: [*pieces(path, 64)]], ids=["whole", "in pieces"])
+def test_utf16_without_a_mark_is_named_also_if_it_is_not_valid_utf8(read, tmp_path):
+    write(tmp_path / "table.csv", encoding="utf-16-le")
+    with pytest.raises(SettingError, match="UTF-16 without a byte order mark"):
+        read(tmp_path / "table.csv")
+
+
 @pytest.mark.parametrize("name", ["table", "tokenised", "corpus"])
 def test_a_named_encoding_gives_the_samples_of_utf8(name, tmp_path):
     def read(file, **more):
@@ -148,6 +155,16 @@ def test_a_stored_run_gets_the_code_page_that_its_notes_name_for_all_files(secon
             write(file, text, "utf-8")
     assert fedgen.resume(folder, rounds=2, progress=False).sha256 == whole.sha256
     assert ('encoding = "cp1250"' in (folder / "resolved.toml").read_text()) == (second == "cp1250")
+
+
+@pytest.mark.parametrize("second", ["ascii", "utf-8-sig"])
+def test_a_stored_run_gets_its_code_page_beside_files_that_it_cannot_change(second, tmp_path):
+    other = ROWS.replace(".5", ".25").encode(second, "ignore").decode(second)
+    paths = [write(tmp_path / "north.csv", encoding="utf-8"), write(tmp_path / "south.csv", other, second)]
+    whole = train(experiment(paths, 2), tmp_path / "whole")
+    folder = train(experiment(paths), tmp_path / "run").folder
+    note_code_pages(folder, {tmp_path / "north.csv": "cp1250"})
+    assert fedgen.resume(folder, rounds=2, progress=False).sha256 == whole.sha256
 
 
 def test_a_study_keeps_its_runs_in_one_row_under_another_encoding(tmp_path, monkeypatch):
