@@ -17,7 +17,6 @@ from fedgen.methods.feddyn import FedDyn
 from fedgen.methods.sgd import LocalSgd
 from fedgen.server.cli import main
 from fedgen.server.run.loop_choice import check_federation
-from fedgen.settings.idle import refuse_beside
 
 Tiny = Callable[..., Experiment]
 
@@ -115,7 +114,9 @@ class Subclass(FedDyn):
 class Declaring(LocalSgd):
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     target_types: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
-    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (refuse_beside("it clips by itself", "training.clip_norm"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(("training.clip_norm",), " with {part}: it clips by itself", refused=True),
+    )
 
 
 @pytest.fixture
