@@ -176,6 +176,7 @@ HISTORY: tuple[SettingChange, ...] = (
     DefaultChanged(
         "0.10", "training.auto_schedule", before=None, now="name", where=conditions.may_measure_rate_of_adapters
     ),
+    Since("0.10", "dataset.encoding", of=("chat", "corpus", "table", *LABELLED_TEXTS), before=None),
 )
 """All changes, oldest first."""
 

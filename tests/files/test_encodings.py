@@ -10,9 +10,13 @@ from studies import play_here
 
 import fedgen
 from fedgen import Experiment, SettingError
+from fedgen.files.keys import drop
 from fedgen.files.text import pieces, read_text
+from fedgen.migrations.frozen_hash import digest
+from fedgen.migrations.identity import decisive_settings
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
+from fedgen.server.run.resuming.run_record import Recorded
 
 TOWNS = ["Brno", "Győr", "Plzeň"]
 ROWS = "\n".join(["size,town,state", *(f"{row}.5,{TOWNS[row % 3]},{('jó', 'rossz')[row % 2]}" for row in range(30))])
@@ -179,3 +183,13 @@ def test_a_study_keeps_its_runs_in_one_row_under_another_encoding(tmp_path, monk
     assert [(each.state, each.rounds_run) for each in study.runs] == [("completed", 2)] * 3
     assert first.folder in [each.folder for each in study.runs]
     assert "encoding" not in (tmp_path / "study" / "table.csv").read_text().partition("\n")[0]
+
+
+def test_a_stored_run_on_a_subclass_lacks_the_setting_and_resumes(tmp_path, user_module):
+    user_module("own_tables", "from fedgen.plugins.tables.table_source import OwnTable\nclass Rows(OwnTable): pass")
+    on_subclass = experiment(write(tmp_path / "table.csv", encoding="utf-8"), name="own_tables:Rows")
+    folder = train(on_subclass, tmp_path / "run").folder
+    recorded = Recorded.read(folder)
+    earlier = digest(decisive_settings(drop(recorded.experiment({}).model_dump(), KEY)))
+    (folder / "environment.json").write_text(json.dumps({**recorded.environment, "identity": earlier}))
+    assert fedgen.resume(folder, rounds=2, progress=False).rounds == 2
