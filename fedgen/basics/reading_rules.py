@@ -79,6 +79,8 @@ class ReadingRules:
     """Clients keep the order of a list or dictionary, and otherwise have 2 before 10. Before, it was alphabetical."""
     needs_consecutive_answers = FromReading(6)
     """A 7, 8 or 9 is a missing-value code only beside consecutive numbers, and the label -1 is always a class."""
+    keeps_all_classes = FromReading(7)
+    """No number among a label's classes is taken for a missing-value code."""
 
     # Images of the Hub
     follows_hub_class_labels = FromReading(3)
@@ -118,4 +120,4 @@ class ReadingRules:
     encodes_current_clients_and_classes = FromReading(7)
     """Before, data sets were read by the rules of fedgen 0.8."""
     encodes_current_labels_and_domains = FromReading(8)
-    """Before, imported data sets and images were read by the rules of fedgen 0.9."""
+    """Before, imported data sets, images and tables were read by the rules of fedgen 0.9."""

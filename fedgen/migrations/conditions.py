@@ -85,8 +85,9 @@ def has_test_folder(tables: Tables) -> bool:
     return dataset.get("name") == "images" and isinstance(dataset.get("test"), str)
 
 
-def encodes_objects_or_test_folder(tables: Tables) -> bool:
-    return ":" in str(dataset_before_encoding(tables).get("name")) or has_test_folder(tables)
+def encodes_objects_table_or_test_folder(tables: Tables) -> bool:
+    name = str(dataset_before_encoding(tables).get("name"))
+    return ":" in name or name == "table" or has_test_folder(tables)
 
 
 def trains_on_own_texts(tables: Tables) -> bool:

@@ -157,11 +157,11 @@ HISTORY: tuple[SettingChange, ...] = (
     DefaultChanged("0.9", "dataset.reading", of=("encoded",), before=6, where=conditions.encodes_own_data),
     DefaultChanged("0.9", "dataset.reading", of=("table", USER_FUNCTION), before=5),
     DefaultChanged("0.9", "dataset.reading", of=LABELLED_TEXTS, before=4, where=conditions.trains_on_own_texts),
-    DefaultChanged("0.10", "dataset.reading", of=(USER_FUNCTION,), before=6),
     Since("0.10", "gan_networks.blur", of=("gaussian_residual",), before=0.0),
+    DefaultChanged("0.10", "dataset.reading", of=("table", USER_FUNCTION), before=6),
     DefaultChanged("0.10", "dataset.reading", of=("images",), before=3, where=conditions.has_test_folder),
     DefaultChanged(
-        "0.10", "dataset.reading", of=("encoded",), before=7, where=conditions.encodes_objects_or_test_folder
+        "0.10", "dataset.reading", of=("encoded",), before=7, where=conditions.encodes_objects_table_or_test_folder
     ),
     DefaultChanged("0.10", "gossip.seed_agreement", before=False, where=conditions.merges_models),
     DefaultChanged("0.10", "data.standardise", before=False, where=predicates.may_standardise_inputs),

@@ -166,7 +166,9 @@ class Encoded(Source):
         if not ReadingRules(self.reading).encodes_current_labels_and_domains:
             if table["name"] == "images":
                 table = {"reading": 3} | table
-            elif getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
+            elif table["name"] == "table" or (
+                getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2)
+            ):
                 table = {"reading": 6} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 

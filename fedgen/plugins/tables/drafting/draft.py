@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.errors import SettingError, suggest
+from fedgen.files.categories import FEW
 from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, are_numbers, matching_name, read_table
 from fedgen.files.toml_json import toml_entry, toml_key, toml_value
@@ -127,6 +128,9 @@ def draft_of(
     label_problem = ""
     if label is None:
         label, label_problem = _guess_label(table, facts, path)
+    if label in facts and label not in table.kinds and len(facts[label].cells.known) <= FEW:
+        facts[label] = replace(facts[label], cells=numbers[label])  # no class is taken for a missing-value code
+        del sentinels[label]
     columns = {name: guess_keys(fact, name == label) for name, fact in facts.items()}
     for name, rows_by_sentinel in sentinels.items():
         if rows_by_sentinel and name in columns:

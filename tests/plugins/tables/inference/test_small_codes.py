@@ -4,6 +4,7 @@ import pytest
 
 import fedgen
 from fedgen.basics.notes import WarningNote
+from fedgen.server.cli import main
 
 
 def load(folder, values=(0, 1), labels=("no", "yes"), **keys):
@@ -30,14 +31,27 @@ def test_a_feature_keeps_a_number_beside_gaps(tmp_path, values, keys, is_kept, i
     assert (f"{values[-1]} kept" in data.overview[1].becomes) == is_mentioned
 
 
-@pytest.mark.parametrize("labels", [[1, 4, 7], [*range(-1, 25)]])
+@pytest.mark.parametrize("labels", [[1, 4, 7], [*range(-1, 25)], [1, 2, 3, 4, 9], [0, 1, 99], [-9, 0, 1], [1, 2, 999]])
 def test_labels_stay_classes(tmp_path, labels):
     data, warnings = load(tmp_path, labels=labels)
     assert (data.classes, warnings) == (tuple(map(str, labels)), "")
 
 
-def test_a_label_that_is_a_code_is_left_out_with_a_warning(tmp_path):
-    data, warnings = load(tmp_path, labels=[0, 1, 8])
+def test_only_a_setting_makes_a_class_a_missing_value(tmp_path):
+    data, _ = load(tmp_path, labels=[0, 1, 8], same={"group": {"8": ""}}, missing="drop")
+    assert data.classes == ("0", "1")
+
+
+def test_a_drafted_schema_keeps_the_classes(tmp_path):
+    load(tmp_path, labels=[1, 2, 3, 4, 9])
+    schema = tmp_path / "schema.toml"
+    assert main(["describe", str(tmp_path / "all.csv"), "--label", "group", "--out", str(schema)]) == 0
+    data, _ = load(tmp_path, labels=[1, 2, 3, 4, 9], schema=str(schema))
+    assert data.classes == ("1", "2", "3", "4", "9")
+
+
+def test_an_earlier_reading_leaves_such_a_class_out_with_a_warning(tmp_path):
+    data, warnings = load(tmp_path, labels=[0, 1, 8], reading=6)
     assert data.classes == ("0", "1")
     assert "'group' has 8 in 140 rows" in warnings
     assert "left out" in warnings
