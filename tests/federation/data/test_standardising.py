@@ -105,6 +105,14 @@ def test_a_run_takes_the_statistics_of_its_start(houses, label, start, tmp_path)
     assert metrics["accuracy" if label == "dear" else "r_squared"] > 0.9
 
 
+def test_spsa_trains_on_standardised_targets_if_it_measures_its_rate(houses, tmp_path):
+    experiment = experiment_of(houses[0], "price", training={"method": "spsa"}, federation={"rounds": 60})
+    result = run(experiment, tmp_path / "run")
+    assert result.metrics["r_squared"] > 0.9
+    assert fedgen.load_experiment(result.folder / "resolved.toml").data.standardise_targets is True
+    assert not rule_for_targets(experiment.replace(training={"optimizer": {"lr": 1e-3}}))
+
+
 def test_a_new_head_gets_the_statistics_of_its_own_targets(houses, tmp_path):
     first = run(experiment_of(houses[0], model={"name": "mlp"}, federation={"rounds": 1}), tmp_path / "classifier")
     model = {**REGRESSION, "name": "mlp", "weights": str(first.folder)}
