@@ -19,6 +19,7 @@ from fedgen.data.dataset import count_duplicates
 from fedgen.federation import Federation
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.lazy_samples import chunks, is_random
+from fedgen.settings.predicates import has_privacy
 
 GAN_SAMPLES = 256
 """The number of training samples whose range is compared with that of a custom generator."""
@@ -55,9 +56,12 @@ def large_targets_note(federation: Federation) -> str:
     columns = dataset.schema.columns if dataset.schema else ()
     column = next((column.name for column in columns if column.role == "target"), "")
     which = f"the targets, column {column!r}," if column else "the targets"
+    remedy = "set data.standardise_targets = true, or scale them yourself"
+    if has_privacy(federation.experiment.model_dump()):  # which statistics of the data would void
+        remedy = "scale them yourself, by numbers that are not computed from the data"
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
-        "targets of about size one; set data.standardise_targets = true, or scale them yourself"
+        f"targets of about size one; {remedy}"
     )
 
 

@@ -10,6 +10,7 @@ import fedgen
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.federation.data.standardising import rule_for_inputs, rule_for_targets
+from fedgen.federation.notes.data_notes import large_targets_note
 
 QUIET = {"runtime": {"backend": "serial"}, "tracking": {"report": False}}
 REGRESSION = {"name": "logistic", "loss": "mean_squared_error"}
@@ -111,6 +112,12 @@ def test_spsa_trains_on_standardised_targets_if_it_measures_its_rate(houses, tmp
     assert result.metrics["r_squared"] > 0.9
     assert fedgen.load_experiment(result.folder / "resolved.toml").data.standardise_targets is True
     assert not rule_for_targets(experiment.replace(training={"optimizer": {"lr": 1e-3}}))
+
+
+def test_a_private_run_is_not_advised_to_fit_statistics(houses):
+    note = large_targets_note(Federation(experiment_of(houses[0], "price", privacy={"release": "central"})))
+    assert "scale them yourself" in note
+    assert "standardise_targets" not in note
 
 
 def test_a_new_head_gets_the_statistics_of_its_own_targets(houses, tmp_path):
