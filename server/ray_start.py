@@ -1,20 +1,46 @@
-"""`python -m fedgen.server.ray_start ARGUMENTS` is `ray start ARGUMENTS` without Ray's telemetry, and with retries."""
+"""`python -m fedgen.server.ray_start ARGUMENTS` is `ray start ARGUMENTS` without Ray's telemetry, and with retries.
+
+A head requires a token, unless RAY_AUTH_MODE says otherwise.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
 from contextlib import suppress
+from secrets import token_hex
 from uuid import uuid4
 
 from fedgen.machine.linux import kill_marked_processes
+from fedgen.server.pools.on_ray.ray_cluster import find_token, token_file
 from fedgen.server.pools.on_ray.ray_retries import retry_note
 from fedgen.server.pools.on_ray.ray_telemetry import without_telemetry
+
+
+def require_token() -> None:
+    """Turn on Ray's authentication, and create a token that only this user can read if there is none."""
+    if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() != "token":
+        return
+    token, source = find_token()
+    if not token:
+        path = token_file()
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        path.touch(0o600)
+        path.chmod(0o600)  # an empty file may have been there
+        path.write_text(token_hex(32))
+        source = str(path)
+    print(
+        f"This cluster requires the token of {source}. Copy it to ~/.ray/auth_token on every other machine, as by "
+        "`scp -p`, and set RAY_AUTH_MODE=token there.",
+        file=sys.stderr,
+    )
 
 
 def main() -> None:
     attempt, marker = int(os.environ.pop("FEDGEN_RAY_ATTEMPT", "1")), uuid4().hex
     os.environ.update(RAY_USAGE_STATS_ENABLED="0", FEDGEN_RAY_MARKER=marker)
+    if "--head" in sys.argv:
+        require_token()  # before Ray reads its variables
     from ray.scripts.scripts import cli
 
     try:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -128,11 +130,11 @@ def load_embeddings(path: Path, learned: Sequence[str] = ()) -> StoredEmbeddings
 
 
 def store_embeddings(path: Path, embeddings: StoredEmbeddings) -> StoredEmbeddings:
-    """Cache the embeddings atomically, if the folder is writable, and return them."""
+    """Cache the embeddings atomically and for this user alone, if the folder is writable, and return them."""
     arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in embeddings.learned.items()}
     with suppress(Unwritable, OSError):
         if not is_read_only(path):
-            with atomic_path(path) as scratch, scratch.open("wb") as file:
+            with atomic_path(path) as scratch, open(scratch, "wb", opener=partial(os.open, mode=0o600)) as file:
                 np.savez(file, x_train=embeddings.x.numpy(), x_test=embeddings.test_x.numpy(), **arrays)
     return embeddings
 

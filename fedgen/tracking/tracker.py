@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from typing import ClassVar
 
+from fedgen.basics.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer, Plan
@@ -69,12 +70,12 @@ def numbers(record: RoundRecord) -> dict[str, float]:
 
 
 def settings(experiment: Experiment) -> dict[str, Setting]:
-    """{dotted key: value} of all settings that have one; lists as JSON.
+    """{dotted key: value} of all settings that have one, with credentials hidden; lists as JSON.
 
     >>> settings(Experiment())["training.optimizer.name"]
     'sgd'
     """
-    return dict(_flat("", experiment.model_dump()))
+    return dict(_flat("", mask_settings(experiment.model_dump())))
 
 
 def _flat(path: str, value: object) -> Iterator[tuple[str, Setting]]:

@@ -266,6 +266,9 @@ def add_sample_commands(add: Add) -> None:
         "--client", metavar="CLIENT", help="use the personalised model of this client, by name or number"
     )
     export.add_argument("--adapter", action="store_true", help="write only the LoRA adapter, in the format of peft")
+    export.add_argument(
+        "--with-keys", action="append", default=[], metavar="FILE", help="copy this source file although it has a key"
+    )
     for command in (sample, export):
         command.add_argument("--best", action="store_true", help="use the round with the best validation metric")
 
@@ -305,7 +308,7 @@ def _export(parsed: argparse.Namespace) -> int:
     from fedgen.server.store.file_names import CARD, CODE, KIND, README
     from fedgen.server.store.run_folder import read_object
 
-    folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
+    folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter, parsed.with_keys)
     if (folder / CODE).exists():
         print(f"Wrote {folder}. {folder / README} says what it needs, and has the lines that use it.")
         return 0

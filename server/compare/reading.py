@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import fmean
 
 from fedgen.basics.json_types import Table
+from fedgen.basics.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import find_files, is_file
@@ -158,7 +159,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         name=stored.name,
         state=stored.state,
         message=str(stored.result.get("message") or ""),
-        config=config,
+        config=mask_settings(config),
         metrics=metrics | means_over_rounds | stored.measurements,
         leading=stored.leading,
         units=stored.units,

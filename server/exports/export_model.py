@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import csv
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.basics.masking import line_of_key, mask_settings
 from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
 from fedgen.custom.cuda_redirection import cuda_as_host
@@ -93,14 +94,16 @@ NOTICE_OF_OWN = (
 )
 
 
-def export_model(run: Path, folder: Path, best: bool = False, client: str | int | None = None) -> Path:
+def export_model(
+    run: Path, folder: Path, best: bool = False, client: str | int | None = None, with_keys: Collection[str] = ()
+) -> Path:
     """Write a run's weights, preprocessing, card and a Python file that uses them. Return the folder."""
     check_new_folder(folder)
     with cuda_as_host(bool(gpu_of_custom_model(run))):
-        return _export_model(run, folder, best, client)
+        return _export_model(run, folder, best, client, with_keys)
 
 
-def _export_model(run: Path, folder: Path, best: bool, client: str | int | None) -> Path:
+def _export_model(run: Path, folder: Path, best: bool, client: str | int | None, with_keys: Collection[str]) -> Path:
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
     if isinstance(trained.module, Pretrained) and trained.module.is_custom:
@@ -115,10 +118,24 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None)
         return _write_for_transformers(folder, prompted.module, prompted.files(), prompted.remark(), origin, verify)
     if not described:
         sources, described = source_of(run, Recorded.read(run).experiment({}), trained.preparation)
+        _check_no_keys(sources, with_keys)
         files |= sources
     if not described:
         raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
     return write_model(folder, trained, (files, described), origin, StoredRun(run).contents(COLUMNS))
+
+
+def _check_no_keys(sources: Mapping[str, bytes], allowed: Collection[str]) -> None:
+    """Refuse source files with a literal key or password, unless their paths or names are `allowed`."""
+    for place, source in sources.items():
+        file = Path(*Path(place).parts[1:])
+        is_allowed = any(Path(name).name == file.name for name in allowed)
+        if not is_allowed and (line := line_of_key(source)):
+            raise SettingError(
+                f"{file}, line {line}, has a key or a password, and the export would copy this file, as torch cannot "
+                "trace the model; read the key from the environment and run again, or export the file anyway with "
+                f"--with-keys {file}"
+            )
 
 
 def _merged(run: Path, module: Pretrained) -> Pretrained:
@@ -268,7 +285,7 @@ def digests_of(files: Mapping[str, bytes]) -> dict[str, Json]:
 
 def training_of(experiment: Experiment, rounds: int, auto_rule: str = "", **details: Json) -> dict[str, Json]:
     """Return the card's description of a run and its settings."""
-    settings = experiment.model_dump(mode="json", exclude_none=True)
+    settings = mask_settings(experiment.model_dump(mode="json", exclude_none=True))
     return {
         "name": experiment.experiment.name,
         "identity": experiment.identity,

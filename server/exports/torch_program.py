@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.masking import mask_settings
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.objects import is_reference
 from fedgen.data.preparation import Preparation
@@ -133,7 +134,7 @@ def source_of(run: Path, experiment: Experiment, preparation: Preparation) -> tu
         files = {f"{FOLDER}/{_place(name, file)}": file.read_bytes() for name, file in modules_of([module]).items()}
     recipe: dict[str, Json] = {
         "source": f"{module}:{name}",
-        "parameters": dict(experiment.model.params),
+        "parameters": mask_settings(experiment.model.params),
         "made_for": [[*preparation.shape], preparation.targets.outputs],
     }
     return files, recipe

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -172,7 +172,12 @@ NOTICE_OF_NOISE = (
 @with_given_modules
 @also_without_gpu
 def export(
-    run: str | Path, out: str | Path, best: bool = False, client: str | int | None = None, adapter: bool = False
+    run: str | Path,
+    out: str | Path,
+    best: bool = False,
+    client: str | int | None = None,
+    adapter: bool = False,
+    with_keys: Sequence[str] = (),
 ) -> Path:
     """Export the trained model or generator of a run as a folder with a model card.
 
@@ -182,6 +187,7 @@ def export(
         best: Export the round with the best validation metric instead of the last one.
         client: The name or number of a client whose personalised model is exported instead of the global one.
         adapter: Export only the LoRA adapter, in the format of Hugging Face peft.
+        with_keys: Source files to copy although they seem to hold a key or a password.
 
     Returns:
         The exported folder.
@@ -191,15 +197,17 @@ def export(
             folder does not reproduce the run's outputs.
     """
     with without_training_code(Path(run), client):
-        return _export(Path(run), local_path(out), best, client, adapter)
+        return _export(Path(run), local_path(out), best, client, adapter, with_keys)
 
 
-def _export(run: Path, folder: Path, best: bool, client: str | int | None, adapter: bool) -> Path:
+def _export(
+    run: Path, folder: Path, best: bool, client: str | int | None, adapter: bool, with_keys: Sequence[str]
+) -> Path:
     if adapter:
         return export_adapter(run, folder, best, client)
     check_new_folder(folder, (CARD, README, GENERATOR, DISCRIMINATOR, JURY, SCALING, CODE, *PROGRAMS))
     if not trains_generator(run):
-        return export_model(run, folder, best, client)
+        return export_model(run, folder, best, client, with_keys)
     if client is not None:
         raise SettingError("an export has the generators of all clients; leave the client out")
     source = generators_of_run(run, best)

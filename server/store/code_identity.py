@@ -15,6 +15,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.masking import mask_command_line
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.analysis.job_environment import describes_job
 from fedgen.files.shared.outages import exists, status_of
@@ -357,7 +358,7 @@ def _time_of_last_round(folder: Path) -> float:
 def _arguments_in(command: list[str]) -> tuple[str, ...]:
     """Return a stored command without its program, which may be "python main.py" or "python -m lab"."""
     program_length = 1 if command[:1] != ["python"] else 3 if command[1:2] == ["-m"] else 2
-    return tuple(command[program_length:])
+    return tuple(mask_command_line(command[program_length:]))  # as earlier versions hid less
 
 
 def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:

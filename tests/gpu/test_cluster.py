@@ -33,7 +33,12 @@ def node(folder, address, variables, *arguments):
     command += ["--object-store-memory=200000000", *arguments]
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HELPERS)]))
     # With Ray's default niceness, workers starve on a busy machine.
-    variables = os.environ | variables | {"PYTHONPATH": path, "PYTHONUNBUFFERED": "1", "RAY_worker_niceness": "0"}
+    variables = (
+        {"RAY_AUTH_MODE": "disabled"}
+        | os.environ
+        | variables
+        | {"PYTHONPATH": path, "PYTHONUNBUFFERED": "1", "RAY_worker_niceness": "0"}
+    )
     log = Path(folder, f"{address}.log")
     with log.open("w") as output:
         process = subprocess.Popen(command, env=variables, stdout=output, stderr=subprocess.STDOUT)

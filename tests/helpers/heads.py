@@ -24,7 +24,8 @@ def ray_head(*words: str, dashboard: bool = False, **settings: str) -> Iterator[
     port = free_port()
     role = ["--head", "--block", "--num-cpus=2", f"--port={port}", f"--temp-dir={home}"]
     others = [*(() if dashboard else ("--include-dashboard=false",)), "--object-store-memory=100000000", *words]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_A")} | settings
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_A")}
+    environment |= {"RAY_AUTH_MODE": "disabled"} | settings
     head = subprocess.Popen(
         [*RAY_START, *role, *others], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )

@@ -207,7 +207,7 @@ def cluster_credentials(address: str) -> dict[str, str | None]:
         return {"RAY_AUTH_MODE": "disabled"}
 
     # 3. It does not, so try the token of this process.
-    token, source = _token()
+    token, source = find_token()
     if not token:
         raise FedgenError(
             "the cluster requires a token, and this process has none: set RAY_AUTH_TOKEN_PATH to a file with the "
@@ -247,16 +247,19 @@ def is_reachable(ray: ModuleType, node: str) -> bool:
     return False
 
 
-def _token() -> tuple[str, str]:
+def find_token() -> tuple[str, str]:
     """Return this process's token and its source, searched in Ray's order; both are empty if there is none."""
     if token := os.environ.get("RAY_AUTH_TOKEN", "").strip():
         return token, "RAY_AUTH_TOKEN"
-    named = os.environ.get("RAY_AUTH_TOKEN_PATH")
-    path = Path(named) if named else Path.home() / ".ray" / "auth_token"
+    path = token_file()
     try:
         return path.read_text().strip(), str(path)
     except OSError:
         return "", ""
+
+
+def token_file() -> Path:
+    return Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token")
 
 
 POLL_S = 0.05

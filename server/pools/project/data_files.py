@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import cast
 
 from fedgen import registry
+from fedgen.basics import credentials
 from fedgen.clients.project.files import InputFile, hash_file
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom import objects
@@ -22,7 +23,6 @@ from fedgen.errors import SettingError
 from fedgen.federation.data.reading import build_source
 from fedgen.files.folders import DATA_FILES, MODEL_FILES, data_folder, expand_pattern, locate
 from fedgen.files.workbook import file_of
-from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.files import FEW_FILES, SIZE_LIMIT_BYTES, SMALL_BYTES, FileSelection, entries_of
 from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.settings.experiment import Experiment

@@ -6,8 +6,8 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
+from fedgen.basics import credentials
 from fedgen.custom.analysis.job_environment import OF_MACHINE
-from fedgen.server.pools.project import credentials
 
 READS_ENVIRONMENT = re.compile(r"environ|getenv|expandvars")
 NAME_IN_TEXT = re.compile(r"""["'$]\{?([A-Za-z_]\w*)""")

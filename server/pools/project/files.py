@@ -13,10 +13,11 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
+from fedgen.basics import credentials
+from fedgen.basics.masking import line_of_key
 from fedgen.clients.project.files import CONFIGURATION, OUTPUT
 from fedgen.custom.origin import is_user_code
 from fedgen.files.shared.outages import if_permitted, reading
-from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
 from fedgen.server.pools.project.mentions import Mentions
 from fedgen.server.store.file_names import RESOLVED, STUDY
@@ -115,8 +116,17 @@ class FileSelection:
                     mentions.add_named_module(self.files[path])
                 elif len(self.files[path]) <= MAX_LIST_BYTES:
                     mentions.add_text(self.files[path], only_paths=path.suffix not in CONFIGURATION)
-        self._add(code, has_limit=True)
+        self._add_unimported(code)
         self._record_others(folders | layout.folders_up_to_root, mentions)
+
+    def _add_unimported(self, code: Iterable[Path]) -> None:
+        """Add the scripts that nothing is known to import, except those with a key."""
+        others = [path for path in code if path not in self.files]
+        self._add(others, has_limit=True)
+        for path in others:
+            if line_of_key(self.files.get(path, b"")):
+                del self.files[path]
+                self.left_out[path] = credentials.WHY
 
     def _add_named(self, code_folders: Collection[Path], outer_folders: Collection[Path], mentions: Mentions) -> None:
         """Add the named entries of the folders: files first, then small folders, each as a whole.

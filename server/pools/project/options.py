@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedgen.basics.credentials import is_credential, may_hold_credential
 from fedgen.clients.project.variables import members_of
 from fedgen.custom.analysis.variable_hashes import is_user_module
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.server.pools.project.credentials import is_credential, may_hold_credential
 
 MAX_VALUES = 4096
 """The most members, items, characters or array elements that an option has."""

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from types import CodeType, FunctionType
 from typing import Any
 
+from fedgen.basics import credentials
 from fedgen.clients.project.option_tables import ATTRIBUTE
 from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of
 from fedgen.custom.analysis.reachable_code import Reach
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.options import is_option, is_small
 from fedgen.server.store.pickled_objects import TooLarge, dumps
 

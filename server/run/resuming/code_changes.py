@@ -20,7 +20,9 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
+from fedgen.basics import credentials
 from fedgen.basics.context_variables import set_within
+from fedgen.basics.masking import mask_command_line
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues
@@ -30,7 +32,6 @@ from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import SettingError
-from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.server.run.resuming.code_mentions import CodeMentions
 from fedgen.server.run.resuming.current_inputs import CurrentInputs
@@ -186,7 +187,7 @@ class CurrentCode:
         return replace(
             identity,
             inputs=record,
-            arguments=tuple(credentials.mask_command_line(sys.argv[1:])),
+            arguments=tuple(mask_command_line(sys.argv[1:])),
             unknown=unknown,
             parses_command_line=self._read_mentions(code).parses_command_line,
             found_files=inputs.found,

@@ -15,11 +15,11 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
+from fedgen.basics import credentials
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.files.folders import data_folder
 from fedgen.files.shared.outages import if_permitted, is_file, is_folder, status_of
 from fedgen.machine.linux import SYSTEM_FOLDERS
-from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.files import FEW_FILES, NO_PROJECT, entries_of
 from fedgen.server.pools.project.layout import is_general_folder
 from fedgen.server.pools.project.mentions import Mentions

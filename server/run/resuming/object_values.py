@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from datetime import date
 from pathlib import PurePath
 
+from fedgen.basics import credentials
 from fedgen.custom import objects
 from fedgen.custom.analysis.object_graph import ValueGraph
 from fedgen.custom.analysis.reachable_code import find_reach
-from fedgen.server.pools.project import credentials
 from fedgen.server.run.resuming.named_outputs import held_values
 from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.used_code import short_hash

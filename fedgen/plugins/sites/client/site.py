@@ -59,6 +59,7 @@ class Site:
     def __init__(self, file: SiteFile, say: Callable[[str], None] = print) -> None:
         self.file = file
         self.states = StateFolder(file.state)
+        self.states.make_private()
         self.log = SiteLog(file.state / LOG_FILE, say)
         self._samples: tuple[tuple[object, ...], SiteSamples] | None = None
         self._joined: JoinedRun | None = None

@@ -6,6 +6,7 @@ import hashlib
 import json
 from base64 import b64decode
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from math import isfinite
@@ -90,6 +91,12 @@ class StateFolder:
     @lazy_property
     def ledger(self) -> SiteLedger:
         return SiteLedger(self.home / FILE)
+
+    def make_private(self) -> None:
+        """Create the folder, or close an existing one, so that only its owner can enter it."""
+        with suppress(OSError):  # a file system without modes; the first write reports any other fault
+            self.home.mkdir(0o700, parents=True, exist_ok=True)
+            self.home.chmod(0o700)
 
     def secret(self) -> bytes:
         """Return the site's persistent random secret, which is never sent."""

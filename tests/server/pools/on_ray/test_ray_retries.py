@@ -36,6 +36,7 @@ from fedgen.server import ray_start
 ray.scripts.scripts.cli = start
 os.execve = lambda program, words, environment: (os.environ.update(environment), ray_start.main())
 sys.argv[1:] = ["--head"]
+os.environ["RAY_AUTH_MODE"] = "disabled"
 try:
     ray_start.main()
 except Exception:

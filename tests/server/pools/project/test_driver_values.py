@@ -5,8 +5,8 @@ import pickle
 import pytest
 import torch
 
+from fedgen.basics.credentials import is_credential
 from fedgen.clients.project.node_values import NodeValues
-from fedgen.server.pools.project.credentials import is_credential
 
 
 def test_options_that_the_analysis_misses_travel(transfer):

@@ -26,8 +26,8 @@ AT_THE_END = re.compile(rf"(^|_)({WORDS})$")
 ENDS_IN_KEY = re.compile(r"(^|_)keys?$")
 KNOWN_FILES = {"kaggle.json", "tokens.json"}
 KEY_SUFFIXES = {".env", ".jks", ".kdbx", ".key", ".keytab", ".p12", ".pem", ".pfx", ".ppk"}
-URL_WITH_PASSWORD = re.compile(r"://[^/\s:@]*:[^/\s@]+@")
-KNOWN_KEY = re.compile(r"\b(sk-|hf_|gh[pous]_|xox[bp]-|AKIA|AIza)[A-Za-z0-9-]{16}|PRIVATE KEY-----")
+URL_WITH_PASSWORD = re.compile(r"(?P<user>://[^/\s:@]*:)(?P<password>[^/\s@]+)@")
+KNOWN_KEY = re.compile(r"\b(sk-|hf_|gh[pous]_|xox[bp]-|AKIA|AIza)[A-Za-z0-9-]{16}[\w-]*|PRIVATE KEY-----")
 PRIVATE_KEY = re.compile(rb'PRIVATE KEY( BLOCK)?-----(\s|\\n)+[\w+/]|"private_key"\s*:\s*"[^"]|PuTTY-User-Key-File-\d')
 
 UNAMBIGUOUS = re.compile(
@@ -53,13 +53,18 @@ def is_credential(name: str, value: object) -> bool:
     >>> [is_credential(name, "x") for name in ("HF_TOKEN", "apiKey", "PAD_TOKEN", "token_mixer", "trigger_token")]
     [True, True, False, False, False]
     """
+    text = value.decode("latin-1") if isinstance(value, bytes) else value
+    has_key = isinstance(text, str) and (URL_WITH_PASSWORD.search(text) or KNOWN_KEY.search(text))
+    return bool(has_key) or is_named_credential(name, text)
+
+
+def is_named_credential(name: str, value: object) -> bool:
+    """Return whether a variable has the name of a credential, and a value that may be one."""
     if value is None or isinstance(value, int | float | ModuleType) or callable(value):
         return False
     name = _in_snake_case(name)
     if UNAMBIGUOUS.search(name) or (AT_THE_END.search(name) and not name.endswith("token")):
         return True
-    if isinstance(value, bytes):
-        value = value.decode("latin-1")
     if not isinstance(value, str):
         return False
     if name.endswith("_pass"):
@@ -67,9 +72,7 @@ def is_credential(name: str, value: object) -> bool:
     is_key = len(value) >= SHORTEST_KEY and ENDS_IN_KEY.search(name) and not DOTTED_NAME.fullmatch(value)
     is_long_with_digits = len(value) >= SHORTEST_KEY and re.search(r"\d", value)
     is_suspect = is_key or AT_THE_END.search(name) or (ANYWHERE.search(name) and is_long_with_digits)
-    if is_suspect and not OPTION_VALUE.fullmatch(value):
-        return True
-    return bool(URL_WITH_PASSWORD.search(value) or KNOWN_KEY.search(value))
+    return bool(is_suspect) and not OPTION_VALUE.fullmatch(value)
 
 
 def may_hold_credential(pickled: bytes) -> bool:
@@ -99,15 +102,6 @@ def in_command_line(arguments: Iterable[str]) -> dict[str, str]:
         if option.startswith("--") and not value.startswith("-") and len(value) >= SHORTEST_SECRET
         if UNAMBIGUOUS.search(_in_snake_case(option)) or KNOWN_KEY.match(value)
     }
-
-
-def mask_command_line(arguments: Sequence[str]) -> list[str]:
-    """Return the arguments with asterisks in place of credentials."""
-    masked = list(arguments)
-    for option, value in in_command_line(arguments).items():
-        masks = {value: "***", f"{option}={value}": f"{option}=***"}
-        masked = [masks.get(argument, argument) for argument in masked]
-    return masked
 
 
 def is_credential_file(path: Path) -> bool:

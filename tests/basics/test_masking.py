@@ -1,0 +1,108 @@
+"""Credentials are hidden wherever settings are shown, and ordinary settings and source code are left alone."""
+
+from pathlib import Path
+
+import pytest
+
+import fedgen
+from fedgen import Experiment
+from fedgen.basics.masking import line_of_key, mask_command_line, mask_settings, mask_text
+from fedgen.server.pools.project.snapshot import snapshot_for
+from fedgen.tracking.tracker import settings
+
+ROOT = Path(__file__).parents[2]
+KEY = "hf_" + "Zq8Lw3Rk4Tn7Vb61Qx90"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--token", "Zq8Lw3Rk4Tn7"],
+        ["--token=Zq8Lw3Rk4Tn7"],
+        ["--password", "Zq8Lw3Rk"],
+        ["logger.api_key=Zq8Lw3"],
+        ["--db", "postgresql://ann:Zq8Lw3@db.example/x"],
+        ["--set", 'model={name = "nets:Net", password = "Zq8Lw3 and more"}'],
+        ["--set", "model.url=https://models.example/a?access_token=Zq8Lw3&size=3"],
+        [KEY],
+    ],
+)
+def test_a_command_line_loses_its_credentials(arguments):
+    masked = mask_command_line(arguments)
+    assert "Zq8Lw3" not in " ".join(masked)
+    assert mask_command_line(masked) == masked
+
+
+def test_ordinary_settings_stay():
+    model = {"tokenizer": "org/bert-base-2", "max_tokens": 64, "pad_token": "<pad>", "sort_key": "layer4.0.weight"}
+    arguments = ["--tokenizer", "org/bert-base-2", "--max-tokens", "12345678", "--set", "model.token=cls"]
+    assert (mask_settings(model), mask_command_line(arguments)) == (model, arguments)
+    for path in [*ROOT.glob("examples/**/*.toml"), *ROOT.glob("server/templates/*.toml")]:
+        assert mask_text(path.read_text("utf-8")) == path.read_text("utf-8"), path
+
+
+@pytest.mark.parametrize(
+    ("line", "has_key"),
+    [
+        (f"TOKEN = '{KEY}'", True),
+        (f"# was {KEY}", True),
+        ("connect('sql://ann:h0rse@db/x')", True),
+        ("login(password='h0rse-battery')", True),
+        ("os.environ['WANDB_API_KEY'] = '0a1b2c3d4e5f'", True),
+        ("options = {'api_key': '0a1b2c3d4e5f'}", True),
+        ("TOKEN = os.environ['HF_TOKEN']", False),
+        ("TOKEN_VARIABLE = 'HF_TOKEN_2'", False),
+        ("HF_TOKEN = 'hf_xxxxxxxxxxxxxxxxxxxx'", False),
+        ("API_KEY = '<your key 1>'", False),
+        ("url = f'sql://ann:{password}@db/x'", False),
+        ("url = 'sql://user:password@db/x'", False),
+        ("PASSWORD_FILE = '/run/secrets/db1'", False),
+        ("tokenizer = load(token='[CLS]', max_tokens=64)", False),
+    ],
+)
+def test_only_a_literal_key_counts_in_source(line, has_key):
+    assert line_of_key(f"import os\n{line}\n".encode()) == (2 if has_key else None)
+
+
+MODEL = """
+import config
+from torch import nn
+
+class Net(nn.Linear):
+    def __init__(self, registry: str = ""):
+        super().__init__(64, config.CLASSES)
+
+    def forward(self, x):
+        return super().forward(x.flatten(1) / (255 if x.max() > 1 else 1))
+"""
+
+
+@pytest.mark.extra
+def test_shared_files_have_no_credential_and_the_run_resumes(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "keyed_config.py").write_text(f"CLASSES = 10\nHF_TOKEN = '{KEY}'\n")
+    (tmp_path / "keyed_nets.py").write_text(MODEL.replace("config", "keyed_config"))
+    model = {"name": "keyed_nets:Net", "registry": "https://ann:h0rse@models.example/digits"}
+    experiment = Experiment(data={"clients": 2}, model=model, federation={"rounds": 1})
+    fedgen.run(experiment, tmp_path / "run", progress=False)
+    assert fedgen.run(experiment.replace(federation={"rounds": 2}), tmp_path / "run", resume=True).state == "completed"
+    with pytest.raises(fedgen.SettingError, match=r"keyed_config\.py, line 2, has a key"):
+        fedgen.export(tmp_path / "run", tmp_path / "export")
+    assert not (tmp_path / "export").exists()
+    fedgen.export(tmp_path / "run", tmp_path / "export", with_keys=["keyed_config.py"])
+    shared = [tmp_path / "run" / "report.html", *filter(Path.is_file, (tmp_path / "export").rglob("*"))]
+    assert not [path for path in shared if b"h0rse" in path.read_bytes()]
+    assert settings(experiment)["model.registry"] == "https://ann:***@models.example/digits"
+
+
+def test_a_script_with_a_key_travels_only_if_it_is_imported(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / ".git").mkdir()
+    (tmp_path / "lazy_nets.py").write_text("def net():\n    import lazy_options\n")
+    for name in ("lazy_options.py", "labelling.py"):
+        (tmp_path / name).write_text(f"KEY = '{KEY}'\n")
+    (tmp_path / "plotting.py").write_text("KEY = 'accuracy'\n")
+    snapshot = snapshot_for(Experiment(model="lazy_nets:net"), [str(tmp_path)], is_remote=True)
+    sent = {path.name for path in snapshot.files if path.parent == tmp_path}
+    assert sent == {"lazy_nets.py", "lazy_options.py", "plotting.py"}
