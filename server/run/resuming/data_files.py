@@ -38,10 +38,13 @@ from fedgen.settings.experiment import Experiment
 from fedgen.settings.predicates import dataset_before_encoding
 
 DATA_FILES = "data_files"
-"""In environment.json: {dotted key: the hash of the files that it names, or "" if they are too large}."""
+"""In environment.json: {dotted key: the hash of its schema, "NAMES:CONTENTS" of its files, or "" if too large}."""
 
 MOST_FILES, MOST_BYTES = 100_000, 4 << 30
 """The files of a setting are hashed up to these limits."""
+
+NO_DATA = (".ipynb", ".md", ".py")
+"""The suffixes of code and documents, which a folder of data may hold too."""
 
 
 def data_files_record(experiment: Experiment, dataset: Dataset, data: Mapping[str, Any]) -> dict[str, str]:
@@ -71,10 +74,13 @@ def compare_data_files(stored: StoredRun, experiment: Experiment, dataset: Datas
         elif not recorded[key] and key in moves:
             first = get(stored.config, key)
             return f"{key} names too much to compare after a move, so keep {first!r}, as with a link", CodeChanges()
-        elif recorded[key] and _hash_files(value, folder) != recorded[key]:
+        elif recorded[key] and (current := _hash_files(value, folder)) != recorded[key]:
             if key in moves:
                 return f"{key} = {value!r} has other contents than the path with which the run began", CodeChanges()
-            guesses.update(as_tuple(value))  # a folder may also hold files that the data set does not read
+            has_same_names = current.partition(":")[0] == recorded[key].partition(":")[0]
+            if has_same_names and not _holds_project(value, folder):
+                return f"the files of {key} = {value!r} have been edited since the run began", CodeChanges()
+            guesses.update(as_tuple(value))  # the data set need not read a new file, or one of the project
 
     # Earlier versions have recorded fewer hashes.
     is_sampled = isinstance(dataset.samples, CustomSamples) and ALL_SAMPLES not in stored.environment["data"]
@@ -120,18 +126,23 @@ def _matches(text: str, folder: Path) -> list[Path]:
     return [*map(Path, sorted(matches))]
 
 
+def _holds_project(value: Paths, folder: Path) -> bool:
+    return any(Path.cwd().is_relative_to(top.resolve()) for text in as_tuple(value) for top in _matches(text, folder))
+
+
 def _named_files(value: Paths, folder: Path) -> Iterator[tuple[str, Path]]:
     """Yield the files of a setting, each with a name that does not depend on where they are."""
     for text in as_tuple(value):
         for top in _matches(text, folder):
             if is_folder(top):
-                yield from ((file.relative_to(top).as_posix(), file) for file in files_below(top))
+                files = (file for file in files_below(top) if file.suffix not in NO_DATA)
+                yield from ((file.relative_to(top).as_posix(), file) for file in files)
             elif is_file(top):
                 yield "", top
 
 
 def _hash_files(value: Paths, folder: Path) -> str:
-    """Return one hash of all files of a setting, or "" if they are too large or cannot be read."""
+    """Hash the names and the contents of a setting's files. Return "" if they are too large or cannot be read."""
 
     def measure() -> dict[str, Array]:
         return {"sha256": np.array(key_of([(name, own_sources.hash_file(file)["sha256"]) for name, file in files]))}
@@ -142,5 +153,6 @@ def _hash_files(value: Paths, folder: Path) -> str:
         size = sum(size for _, _, size, _ in stamps)
         if len(files) <= MOST_FILES and size <= MOST_BYTES:
             is_small = size <= own_sources.LARGE_BYTES
-            return str((measure() if is_small else load_or_measure(key_of(DATA_FILES, stamps), measure))["sha256"])
+            contents = (measure() if is_small else load_or_measure(key_of(DATA_FILES, stamps), measure))["sha256"]
+            return f"{key_of([name for name, _ in files])}:{contents}"
     return ""

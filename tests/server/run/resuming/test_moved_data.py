@@ -275,12 +275,24 @@ def test_slow_samples_have_moved_only_if_their_files_are_equal(tmp_path, slow_at
 
 
 @pytest.mark.parametrize("how", CALLS)
-@pytest.mark.parametrize("slow_at", ["file"], indirect=True)
 def test_slow_samples_that_are_edited_in_place_make_a_run_stale_also_after_a_move(tmp_path, slow_at, how):
     for home in ("first", "second"):
         call(how, slow_at(home), tmp_path / "out")
         with pytest.raises(SettingError, match=home):
             call(how, slow_at(home, flips=True), tmp_path / "out")
+
+
+@pytest.mark.parametrize("slow_at", ["folder"], indirect=True)
+def test_notes_and_new_files_beside_slow_samples_keep_the_run(tmp_path, slow_at):
+    experiment = slow_at("first")
+    (tmp_path / "first" / "README.md").write_text("collected in March")
+    call("finished run", experiment, tmp_path / "out")
+    first = run_ids(tmp_path / "out")
+    (tmp_path / "first" / "README.md").write_text("collected in April")
+    call("finished run", experiment, tmp_path / "out")
+    (tmp_path / "first" / "preview.png").write_bytes(b"picture")
+    call("finished run", experiment, tmp_path / "out")
+    assert run_ids(tmp_path / "out") == first
 
 
 def test_slow_samples_in_too_many_files_cannot_move(tmp_path, slow_at, monkeypatch):
