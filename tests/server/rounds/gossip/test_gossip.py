@@ -41,6 +41,7 @@ BASE: dict[str, dict[str, Any]] = {
     "model": {"hidden": [8]},
     "training": {"steps": 1, "batch_size": 8, "block": 5, "optimizer": {"name": "sgd", "momentum": 0.5}},
     "federation": {"mode": "gossip", "rounds": ROUNDS, "evaluate_every": 2},
+    "gossip": {"seed_agreement": False},
     "aggregation": {"slice": 64},
     "runtime": {"backend": "serial", "checkpoint_every": 2},
     "tracking": {"report": False},
@@ -198,9 +199,7 @@ def load_peer_states(result: Result) -> Tensors:
 
 @pytest.mark.quick
 def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Result]) -> None:
-    experiment = gossip_experiment(
-        training={"optimizer": {"name": "sgd", "lr": 1e-30}}, gossip={"seed_agreement": False}
-    )
+    experiment = gossip_experiment(training={"optimizer": {"name": "sgd", "lr": 1e-30}})
     federation = Federation(experiment)
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
     power = np.linalg.matrix_power(federation.network.matrix(0).toarray(), 3)
