@@ -94,7 +94,7 @@ def shared_out(experiment: Experiment, folder: Path) -> MemoryTransport:
     data = federation.dataset
     for name, shard in zip(NAMES, federation.shards, strict=True):
         np.savez(folder / f"{name}.npz", x=data.x[shard].numpy(), y=data.y[shard].numpy())
-    return MemoryTransport({name: site(folder, name, {"tell": ["label_counts"]}) for name in NAMES})
+    return MemoryTransport({name: site(folder, name, {"tell": ["label_counts", "class_statistics"]}) for name in NAMES})
 
 
 def sites_file(folder: Path, **keys: Any) -> Path:

@@ -56,8 +56,9 @@ class AllowSection(Section):
         description="sample-level privacy budget of all runs together at this site; none: no noise is required",
     )
     delta: float = Field(1e-5, gt=0, lt=1, description="delta of that privacy budget")
-    tell: Annotated[tuple[Literal["label_counts"], ...], Field(strict=False)] = Field(
-        (), description="what the server may learn besides the number of samples: label_counts"
+    tell: Annotated[tuple[Literal["label_counts", "class_statistics"], ...], Field(strict=False)] = Field(
+        (),
+        description="what the server may learn besides the number of samples: label_counts, class_statistics",
     )
     parts: Names = Field((), description="custom components, installed here, that an experiment may name")
 

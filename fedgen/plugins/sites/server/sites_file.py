@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import ipaddress
 import re
 import shlex
 from collections.abc import Mapping
@@ -21,6 +20,7 @@ from pydantic_core import PydanticUndefined
 
 from fedgen.errors import SettingError
 from fedgen.plugins.sites.client.keys import public_key, write_keys, write_private
+from fedgen.plugins.sites.client.signing import general_name
 from fedgen.plugins.sites.client.site_file import Address, AllowSection, SiteKeys, read_section
 from fedgen.server.experiment_file import pair
 from fedgen.settings.choice import Choice, Count, PartKind, Section, conflict
@@ -112,7 +112,7 @@ def write_certificates(home: Path, hosts: list[str]) -> None:
     root = _sign_certificate(
         AUTHORITY, authority, authority, [(constraints, True), (key_usage, True), (identifier, False)]
     )
-    names = x509.SubjectAlternativeName([*map(_general_name, dict.fromkeys(["localhost", "127.0.0.1", *hosts]))])
+    names = x509.SubjectAlternativeName([*map(general_name, dict.fromkeys(["localhost", "127.0.0.1", *hosts]))])
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
     purpose = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
     server_certificate = _sign_certificate(
@@ -146,13 +146,6 @@ def _sign_certificate(
 
 def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"fedgen {name}")])
-
-
-def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
 
 
 def begin_study(folder: Path, hosts: list[str]) -> str:

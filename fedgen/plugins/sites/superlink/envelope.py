@@ -38,7 +38,7 @@ with importing_flower():
     from flwr.supercore.inflatable.inflatable_utils import ObjectPushError, pull_objects, push_objects
     from flwr.supercore.protobuf.client import ProtobufClient, ProtobufClientInterceptor
 
-BODY, TEXT, PARTS = "body", "told", "parts"
+BODY, TEXT, PARTS, SIGNATURE = "body", "told", "parts", "signature"
 
 LATE = "no answer in time"
 
@@ -81,8 +81,9 @@ class Body:
         order = [part.object_id for part in parts]
         return cls(b"", order, dict(zip(order, parts, strict=True)))
 
-    def content(self, text: str) -> RecordDict:
-        return RecordDict({TEXT: ConfigRecord({TEXT: text, BODY: self.inside, PARTS: " ".join(self.order)})})
+    def content(self, text: str, signature: Sequence[bytes] = ()) -> RecordDict:
+        record = ConfigRecord({TEXT: text, BODY: self.inside, PARTS: " ".join(self.order), SIGNATURE: [*signature]})
+        return RecordDict({TEXT: record})
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from fedgen.machine.memory import free_heap, share_heap
 from fedgen.plugins.flower.versions import importing_flower
 from fedgen.plugins.sites.client.keys import public_key, read_certificate
 from fedgen.plugins.sites.client.request import Answer, Request
+from fedgen.plugins.sites.client.signing import Signer, digest_of, signed_content
 from fedgen.plugins.sites.superlink.envelope import (
     Body,
     HeartbeatThread,
@@ -90,8 +91,9 @@ class SuperLinkRun:
     `root` is its CA certificate, and `keys` has the sites' public keys, which a restarted SuperLink has forgotten.
     """
 
-    def __init__(self, address: str, root: bytes, keys: Mapping[str, bytes]) -> None:
+    def __init__(self, address: str, root: bytes, keys: Mapping[str, bytes], signer: Signer) -> None:
         share_heap()
+        self._signer = signer
         self._address = address
         self._root = root
         with connection_errors(address):
@@ -150,8 +152,10 @@ class SuperLinkRun:
         if not requests:
             return []
         bodies = {common: Body.of(common) for common in {request.common for request in requests.values()}}
+        digests = {common: digest_of(common) for common in bodies}
         packed = [
-            self._pack_request(node, request, bodies[request.common], timeout_s) for node, request in requests.items()
+            self._pack_request(node, request.details_text, bodies[request.common], digests[request.common], timeout_s)
+            for node, request in requests.items()
         ]
         heads, trees = [each.head for each in packed], [each.tree for each in packed]
         with connection_errors(self._address):
@@ -162,8 +166,8 @@ class SuperLinkRun:
             free_heap()  # the memory of the chunks
         return [*receipt.message_ids]
 
-    def _pack_request(self, node: int, request: Request, body: Body, timeout_s: float) -> PackedMessage:
-        content = body.content(request.details_text)
+    def _pack_request(self, node: int, details: str, body: Body, digest: str, timeout_s: float) -> PackedMessage:
+        content = body.content(details, self._signer.sign(signed_content(self._run, node, digest, details)))
         return PackedMessage.of(Message(content, node, "query", ttl=timeout_s, group_id=self._group), body)
 
     def replies(self, message_ids: list[str]) -> list[tuple[str, Answer | str]]:
@@ -268,11 +272,12 @@ Result = TypeVar("Result")
 class SuperLinkTransport:
     """The `SiteTransport` over a SuperLink, given the files of its CA certificate and of the sites' public keys."""
 
-    def __init__(self, address: str, certificate: Path, keys: Mapping[str, Path]) -> None:
+    def __init__(self, address: str, certificate: Path, keys: Mapping[str, Path], signer: Signer) -> None:
         self._address = address
+        self._signer = signer
         self._root = read_certificate(certificate)
         self._keys = key_bytes(keys)
-        self._link = SuperLinkRun(address, self._root, self._keys)
+        self._link = SuperLinkRun(address, self._root, self._keys, signer)
         self._nodes: dict[str, int] = {}
 
     def present(self) -> Collection[str]:
@@ -332,7 +337,7 @@ class SuperLinkTransport:
             while True:
                 time.sleep(RECONNECT_S)
                 try:
-                    self._link = SuperLinkRun(self._address, self._root, self._keys)
+                    self._link = SuperLinkRun(self._address, self._root, self._keys, self._signer)
                 except Unreachable:
                     if time.monotonic() > deadline:
                         raise

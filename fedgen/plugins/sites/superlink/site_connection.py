@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,11 @@ from fedgen.machine.memory import share_heap
 from fedgen.plugins.flower.versions import importing_flower
 from fedgen.plugins.sites.client.keys import private_key, read_certificate
 from fedgen.plugins.sites.client.request import Answer
+from fedgen.plugins.sites.client.signing import digest_of, is_signed, signed_content
 from fedgen.plugins.sites.superlink.envelope import (
     INTERVAL_S,
+    SIGNATURE,
+    TEXT,
     Body,
     HeartbeatThread,
     PackedMessage,
@@ -68,6 +72,14 @@ RECONNECT_S = 3.0
 
 Answering = Callable[[bytes, dict[str, Any]], Answer]
 
+Verifying = Callable[[bytes, object], bool]
+"""Says whether the server has signed this content with this signature."""
+
+UNSIGNED = (
+    "the request lacks the server's signature; the server must have this site's version of fedgen, and the key of a "
+    "certificate that root_certificates verifies"
+)
+
 
 def serve(address: str, certificate: Path, key: Path, answering: Answering, say: Callable[[str], None]) -> None:
     """Answer requests until the process is stopped, reconnecting whenever the connection is lost."""
@@ -76,12 +88,13 @@ def serve(address: str, certificate: Path, key: Path, answering: Answering, say:
     root = read_certificate(certificate)
     version = RuntimeVersionHttpInterceptor(component_name="SuperNode")
     public = private.public_key()
+    verifying = partial(is_signed, root=root, address=address)
     last_reason = ""
     while True:
         signed: list[ProtobufClientInterceptor] = [version, NodeAuthHttpInterceptor(private, public)]
         client = client_of(FleetHttpClient, address, root, signed)
         try:
-            connection = NodeSession(client, public_key_to_bytes(public), answering, say)
+            connection = NodeSession(client, public_key_to_bytes(public), answering, verifying, say)
             say(f"Connected to {address}.")
             last_reason = ""
             connection.serve()
@@ -129,8 +142,14 @@ class NodeSession:
     """A site's session with the SuperLink. Its methods raise httpx.HTTPError if the connection is lost."""
 
     def __init__(
-        self, client: FleetHttpClient, public: bytes, answering: Answering, say: Callable[[str], None]
+        self,
+        client: FleetHttpClient,
+        public: bytes,
+        answering: Answering,
+        verifying: Verifying,
+        say: Callable[[str], None],
     ) -> None:
+        self._verifying = verifying
         self._client, self._answering, self._say = client, answering, say
         activation = client.ActivateNode(ActivateNodeRequest(public_key=public, heartbeat_interval=INTERVAL_S))
         self._node = Node(node_id=activation.node_id)
@@ -179,7 +198,12 @@ class NodeSession:
                 self._client.ConfirmMessageReceived(
                     ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
                 )
-            answer = self._answering(body, json.loads(details))
+            content = signed_content(run, self._node.node_id, digest_of(body), details)
+            if self._verifying(content, message.content[TEXT].get(SIGNATURE)):
+                answer = self._answering(body, json.loads(details))
+            else:
+                self._say(f"Refused: {UNSIGNED}.")
+                answer = Answer({"refused": UNSIGNED})
         except ValueError:
             reason = (
                 f"the request is not from fedgen {__version__}, which the site has; the server may have version 0.1.0"

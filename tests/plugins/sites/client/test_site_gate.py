@@ -397,3 +397,20 @@ def test_an_honest_run_gets_all_that_is_allowed(name: str, joined: Any, tmp_path
     if "secure" in name:  # two of three would have all of the noise, and all three are in the sum
         expected = compose_epsilon((PrivacyCost("sum", multiplier_for(2.0, 1e-5) * sqrt(3 / 2)),), 1e-5)
     assert (found.state, found.privacy["epsilon"]["sample"]) == ("completed", pytest.approx(expected, rel=0.01))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"training": {"wrappers": ["ggeur"]}},
+        {"model": {"name": "gan", "networks": "gaussian_residual"}, "training": {"method": "fedsyn"}},
+    ],
+)
+def test_exact_class_statistics_need_the_sites_permission(site: Callable[..., Site], tables: dict[str, Any]) -> None:
+    def reply_of(tell: list[str], **more: Any) -> str:
+        return str(site({"tell": tell}).answer(asked(offer_to(NAMES, **tables, **more)), {"client": 0}).reply)
+
+    assert "exact class means" in reply_of(["label_counts"])
+    assert "refused" not in reply_of(["label_counts", "class_statistics"])
+    if "model" not in tables:  # the axes of a Gaussian start cannot be added up
+        assert "exact class means" not in reply_of(["label_counts"], privacy={"sums": "secure"})

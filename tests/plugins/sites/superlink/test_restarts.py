@@ -22,7 +22,7 @@ def test_the_server_does_not_wait_for_a_site_that_has_restarted(restart_s, expec
     monkeypatch.setattr(server_connection, "time", clock)
     monkeypatch.setattr(server_connection, "read_certificate", lambda path: b"")
     monkeypatch.setattr(server_connection, "SuperLinkRun", lambda *arguments: fake)
-    transport = server_connection.SuperLinkTransport("address", None, {})
+    transport = server_connection.SuperLinkTransport("address", None, {}, None)
     transport.present()
     assert [*transport.ask({"site": None}, 600, lambda: None)] == [("site", expected)]
     assert now[0] < end_s

@@ -52,7 +52,7 @@ def test_every_method_has_the_hash_of_its_simulation(studies: list[Study], tmp_p
     studies.append(study)
     study.link()
     for name in NAMES:
-        study.edit(tmp_path / name / f"{name}.toml", tell=["label_counts"])
+        study.edit(tmp_path / name / f"{name}.toml", tell=["label_counts", "class_statistics"])
         study.join(name)
     for method, tables in CASES.items():
         asked = simulated(**tables)
