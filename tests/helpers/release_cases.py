@@ -46,7 +46,7 @@ def custom(dataset, **keys):
 MOMENTUM = {"name": "sgd", "momentum": 0.5}
 EPOCH = {"training": {"steps": None, "batch_size": 32}}
 PERSONAL = {"data": {"partition": "iid", "client_test": 0.2}}
-GOSSIP = {"federation": {"mode": "gossip", "cohort": None}, "gossip": {"topology": "ring"}}
+GOSSIP = {"federation": {"mode": "gossip", "cohort": None}, "gossip": {"topology": "ring", "seed_agreement": False}}
 EVENTS = {"federation": {"rounds": 24, "evaluate_every": 12}, "gossip": {"clock": "events"}}
 SPSA = {"training": {"method": "spsa", "steps": None, "optimizer": {"lr": 0.1}}}
 PRIVATE = {"privacy": {"epsilon": 8.0, "noise": "repeatable"}, "data": {"partition": "iid"}}
@@ -143,7 +143,10 @@ def run_case(name, folder):
     from fedgen import Experiment, run
 
     try:
-        result = run(Experiment(**CASES[name]), folder)
+        experiment = Experiment(**CASES[name])
+        if hasattr(experiment.data, "standardise_targets"):  # which the release lacks
+            experiment = experiment.replace(data={"standardise_targets": False})
+        result = run(experiment, folder)
     except Exception:
         return {"error": traceback.format_exc()}
     return {"hashes": [result.sha256, result.client_sha256], "metrics": dict(result.metrics)}
