@@ -81,6 +81,8 @@ class ReadingRules:
     """A 7, 8 or 9 is a missing-value code only beside consecutive numbers, and the label -1 is always a class."""
     keeps_all_classes = FromReading(7)
     """No number among a label's classes is taken for a missing-value code."""
+    merges_rare_categories = FromReading(7)
+    """A feature's rare categories become one, unless a schema declares them or `model.weights` has their features."""
 
     # Images of the Hub
     follows_hub_class_labels = FromReading(3)

@@ -1,20 +1,41 @@
-"""Reads how the run or export in `model.weights` has scaled its inputs and its targets, and split its samples."""
+"""Reads how the run or export in `model.weights` has encoded, scaled and split its samples."""
 
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.intake import InputReader
 from fedgen.data.archive import weights_file
 from fedgen.data.hub_models import settings_in
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.files.shared.outages import is_file, read_utf8
+
+_WEIGHTS: ContextVar[str | None] = ContextVar("start_weights", default=None)
+
+
+@contextmanager
+def starting_from(weights: str | None) -> Iterator[None]:
+    """Let the data sets that are read in this block find the `earlier_input_reader` of these weights."""
+    token = _WEIGHTS.set(weights)
+    try:
+        yield
+    finally:
+        _WEIGHTS.reset(token)
+
+
+def earlier_input_reader() -> InputReader | None:
+    """Return how the samples were encoded for the weights of `starting_from`; None if that is not recorded."""
+    preparation = _read_preparation(_WEIGHTS.get())
+    return None if preparation is None else preparation.intake
 
 
 def input_scaling_of(weights: str | None, dataset: Dataset) -> Scaling | None:

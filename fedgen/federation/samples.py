@@ -146,6 +146,8 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     if any(rules):
         weights = experiment.model.weights if {"weights", "weights_or_new_head"} & {*rules} else None
         settings["scaling"] = (*rules, weights, data.standardise_images, normalises_itself(experiment))
+    if data.dataset.name in ("table", "encoded"):
+        settings["categories_of"] = experiment.model.weights
     if experiment.training.compute_loss:
         settings["label"] = data.label
     if names_custom_code(data.dataset.name):

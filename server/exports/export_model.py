@@ -44,6 +44,7 @@ from fedgen.server.exports.model_card import LIMIT, measured_on, model_of_mlflow
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.private_card import public_metrics, public_origin
 from fedgen.server.exports.prompted import PromptedExport
+from fedgen.server.exports.rare_categories import warn_of_rare_categories
 from fedgen.server.exports.source_excerpt import excerpt
 from fedgen.server.exports.standalone import ExportedModel
 from fedgen.server.exports.torch_program import VERSION, layers_of, program_of, source_of
@@ -58,7 +59,6 @@ from fedgen.server.store.file_names import (
     CARD,
     CLIENTS,
     CODE,
-    COLUMNS,
     EXPORT_FILES,
     FORMAT,
     KIND,
@@ -122,7 +122,7 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None,
         files |= sources
     if not described:
         raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
-    return write_model(folder, trained, (files, described), origin, StoredRun(run).contents(COLUMNS))
+    return write_model(folder, trained, (files, described), origin, warn_of_rare_categories(run))
 
 
 def _check_no_keys(sources: Mapping[str, bytes], allowed: Collection[str]) -> None:

@@ -23,6 +23,7 @@ from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.export_model import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.model_card import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.private_card import public_origin
+from fedgen.server.exports.rare_categories import warn_of_rare_categories
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.resuming.training_code import without_training_code
@@ -211,6 +212,7 @@ def _export(
     if client is not None:
         raise SettingError("an export has the generators of all clients; leave the client out")
     source = generators_of_run(run, best)
+    warn_of_rare_categories(run)
     sampler = source.trained.sampler
     sampler = networks.merged_sampler(source, sampler) if isinstance(sampler, Sampler) else sampler
     files, described = _parts(source, sampler)

@@ -19,6 +19,7 @@ from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import Encoding
 from fedgen.data.embedded.encoded import encode_dataset
 from fedgen.data.embedded.encoder_device import encoding_for
+from fedgen.data.start_run import starting_from
 from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.errors import SettingError
 from fedgen.federation.custom_training import load_function
@@ -63,6 +64,7 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
             encoding_for(experiment.training.device, experiment.training.precision),
             limiting_streams(experiment.runtime.stream_limit_mb),  # an iterable data set may be endless
             reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
+            starting_from(experiment.model.weights),  # whose categories a table keeps
         ):
             dataset = _call_reader(experiment, source, folder, label, input_trial)
     except SettingError:

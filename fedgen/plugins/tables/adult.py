@@ -60,7 +60,9 @@ class Adult(Source):
         if self.schema is not None:
             dataset = OwnTable(path="adult", label="income", test="part").declared(folder, self.schema).of(table)
         else:
-            dataset = OwnTable(path="adult", label="income", test="part", missing="category").of(table, folder)
+            # The data are public, and reading 6 keeps the rare category among the usual 108 features.
+            source = OwnTable(path="adult", label="income", test="part", missing="category", reading=6)
+            dataset = source.of(table, folder)
             dataset = replace(dataset, draft=partial(self._draft, folder))
         return replace(dataset, file_order=_file_order(dataset, arrays["train"], positions), shuffles_evaluation=True)
 

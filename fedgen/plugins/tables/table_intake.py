@@ -185,10 +185,12 @@ def _input_reader(
 
 
 def _example_cell(column: DeclaredColumn, stored: Mapping[str, Any]) -> str | float:
-    """Return an example value from the middle of a column's `stored` range."""
+    """Return an example value from a column's `stored` categories, or the middle of its declared or rounded range."""
     if column.categories:
-        return column.categories[-1]
+        return str((stored.get("categories") or column.categories)[-1])
     low, high = (float(stored.get(end, 0)) for end in ("low", "high"))
+    if not stored.get("declared"):
+        low, high = round_bounds(low, high)
     if column.kind == "number":
         middle = (low + high) / 2
         return round(middle, column.decimals) if column.decimals else round(middle)

@@ -56,10 +56,10 @@ def test_different_categories_stay_distinct(one: str, other: str) -> None:
 
 
 def test_a_category_of_test_rows_alone_is_named(tmp_path: Path) -> None:
-    write(tmp_path, "table.csv", ["ward,age,sick", *(f"{'ab'[each % 2]},{each},{each % 2}" for each in range(8))])
-    write(tmp_path, "test.csv", ["ward,age,sick", "a,3,0", "heart,4,1", "heart,5,1"])
+    write(tmp_path, "table.csv", ["ward,age,sick", *(f"{'ab'[each % 2]},{each},{each % 2}" for each in range(10))])
+    write(tmp_path, "test.csv", ["ward,age,sick", "a,3,0", *(f"heart,{age},1" for age in range(4, 9))])
     [remark] = load(tmp_path, "table", test="test.csv").remarks
-    assert not missing(remark, "'ward' has 'heart'", "(2 of 3)")
+    assert not missing(remark, "'ward' has 'heart'", "(5 of 6)")
 
 
 def test_labels_and_owners_are_read_alike(tmp_path: Path) -> None:

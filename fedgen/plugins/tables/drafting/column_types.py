@@ -23,6 +23,7 @@ from fedgen.plugins.tables.columns import CATEGORY, MINUTES, decimals, kind_of
 from fedgen.plugins.tables.dates import SINCE, YEAR, dates_in, format_dates, format_of, whole_days
 from fedgen.plugins.tables.declared.schema_keys import LEFT_OUT
 from fedgen.plugins.tables.hours import HOURS, has_seconds
+from fedgen.plugins.tables.inference.rare_categories import merge_rare
 from fedgen.plugins.tables.overview import most_frequent, span
 from fedgen.plugins.tables.schema import Column
 
@@ -327,6 +328,9 @@ def _category_keys(facts: ColumnFacts, label: bool) -> tuple[Keys, str]:
     if len(categories) > max_categories:
         return {"type": "text"}, f"left out: {len(categories):,} different texts in {facts.rows}"
 
+    merged = None if label else merge_rare(categories, facts.cells.rows_by_name, ())
+    categories = merged or categories
+
     cells = zip(facts.cells.names, facts.cells.missing.tolist(), strict=True)
     missing_spellings = [cell for cell, is_missing in cells if cell and is_missing]
     missing = facts.missing("drop" if label else "category")
@@ -334,6 +338,8 @@ def _category_keys(facts: ColumnFacts, label: bool) -> tuple[Keys, str]:
         categories = [*categories, min(missing_spellings)]
 
     keys = {"type": "category", "categories": categories, **missing}
+    if merged:
+        return {**keys, "outside": "other"}, f"from {facts.rows}; rare categories are merged"
     return keys, f"from {facts.rows}{_rare_categories_remark(facts.cells)}"
 
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.errors import SettingError, suggest
-from fedgen.files.categories import FEW
+from fedgen.files.categories import FEW, MIN_CATEGORY_ROWS
 from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, are_numbers, matching_name, read_table
 from fedgen.files.toml_json import toml_entry, toml_key, toml_value
@@ -32,7 +32,7 @@ from fedgen.plugins.tables.schema import MISSING, CellLookup, Column, Schema
 
 HEADER = """\
 # A draft by `fedgen describe`: {rows:,} rows of {name} suggest it. Read it, and correct what is not true of all rows.
-# Ranges are rounded, as exact extremes reveal individuals, as do rare categories. Share the file without comments.
+# Ranges are rounded and rare categories merged, as they reveal individuals. Share the file without comments.
 """
 
 SAMPLING_THRESHOLD = 20_000
@@ -141,6 +141,8 @@ def draft_of(
     has_relations = len(features) <= MAX_RELATED_COLUMNS
     relations = find_relations(features if has_relations else {}, {name: keys for name, (keys, _) in columns.items()})
     for name, keys in relations.derived.items():
+        if "cells" in keys and _has_rare_values(columns[name][0], facts[name].cells):  # which the lookup would name
+            continue
         columns[name] = keys, f"follows from {keys['from']} in all {len(raw.places):,} rows"
     for name, formula in relations.approximate.items():
         keys, comment = columns[name]
@@ -159,6 +161,12 @@ def draft_of(
     return Draft(
         path.name, len(raw.places), set_roles, columns, relations.rules, label_problem, owners, overview, has_relations
     )
+
+
+def _has_rare_values(keys: Keys, cells: Cells) -> bool:
+    if keys["type"] in ("category", "yes/no"):
+        return keys.get("outside") == "other"
+    return bool((cells.counts[~cells.missing] < MIN_CATEGORY_ROWS).any())
 
 
 def _guess_label(table: CellTable, facts: Mapping[str, ColumnFacts], path: Path) -> tuple[str | None, str]:

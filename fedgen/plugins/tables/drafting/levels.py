@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedgen.files.categories import parse_yes_no
 from fedgen.files.categories import reading as normalise_name
+from fedgen.plugins.tables.column_features import OTHER
 from fedgen.plugins.tables.drafting.column_types import ColumnFacts, Keys
 from fedgen.plugins.tables.rules import Condition
 
@@ -116,8 +117,8 @@ def _spell_cells(facts: ColumnFacts, keys: Keys) -> list[str]:
         return [categories[1] if parse_yes_no(cell) else categories[0] for cell in cells]
     category_of = {normalise_name(category): category for category in categories}
     missing_category = next((category for category in categories if category in missing_cells), MISSING)
-    only_category = str(categories[0])  # a constant column's category may be "7 kg" where the parsed cell is 7
+    # An unlisted cell is rare, or else that of a constant column, whose category may be "7 kg" where the cell is 7.
+    unlisted = next((category for category in categories if category.lower() == OTHER), str(categories[0]))
     return [
-        missing_category if cell in missing_cells else category_of.get(normalise_name(cell), only_category)
-        for cell in cells
+        missing_category if cell in missing_cells else category_of.get(normalise_name(cell), unlisted) for cell in cells
     ]

@@ -24,6 +24,7 @@ from fedgen.plugins.tables.columns import CATEGORY
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.cleaning import unify_categories, usable_rows
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings, roles_of
+from fedgen.plugins.tables.inference.rare_categories import earlier_columns, with_final_categories
 from fedgen.plugins.tables.inference.reader_versions import TableReader
 from fedgen.plugins.tables.schema import FILLED, OWN_CATEGORY, Column, Missing, empty_line, impute_missing, missing_mask
 from fedgen.plugins.tables.value_replacements import Same
@@ -40,19 +41,26 @@ class MissingValuePolicy:
 
 
 def features(
-    table: CellTable, roles: Roles, where: str, missing_policy: MissingValuePolicy
+    table: CellTable, roles: Roles, where: str, missing_policy: MissingValuePolicy, merges_rare: bool = False
 ) -> tuple[Array, dict[str, Column], tuple[DeclaredColumn, ...]]:
     """Return x[s, d], {name: schema column}, and the features as a schema file would declare them.
 
     Columns that are constant in the training rows (in all rows, for reading 2) are left out, unless the experiment
-    names them or there are no others.
+    names them, its start weights have them or there are no others. `merges_rare` counts training and test rows alike.
     """
+    earlier = earlier_columns() if merges_rare else {}
+    wanted = {*roles.named, *earlier}
     rows = missing_policy.training if missing_policy.reader.extra_checks else np.ones(len(table.places), np.bool_)
-    constant = [name for name in roles.features if name not in roles.named and _is_constant(table.columns[name], rows)]
+    constant = [name for name in roles.features if name not in wanted and _is_constant(table.columns[name], rows)]
     if len(constant) == len(roles.features):
         constant = []
     kept = [name for name in roles.features if name not in constant]
     declared = infer_columns(table, roles, kept, where, missing_policy)
+    if merges_rare:
+        declared = tuple(
+            with_final_categories(column, table.columns[column.name], missing_policy.empty, earlier.get(column.name))
+            for column in declared
+        )
 
     # The columns are encoded as if a schema file had declared them. They become float32 unless that loses digits.
     features = []

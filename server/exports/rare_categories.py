@@ -1,0 +1,94 @@
+"""Warns that an export names rare categories, which a table's run has only if it is or continues an earlier one."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fedgen.basics.amounts import quote_names
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.errors import SettingError
+from fedgen.federation.data.reading import build_source
+from fedgen.files.categories import MIN_CATEGORY_ROWS
+from fedgen.files.folders import data_folder
+from fedgen.files.keys import get
+from fedgen.server.run.resuming.run_record import Recorded
+from fedgen.server.store.file_names import COLUMNS, PREPARATION
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.settings.experiment import Experiment
+
+
+def warn_of_rare_categories(run: Path) -> dict[str, Any]:
+    """Warn if the features of a run have rare categories, and return its columns.json without them."""
+    stored = StoredRun(run)
+    schema = dict(stored.contents(COLUMNS))
+    named = _inferred_categories(stored)
+    if not named or not _may_keep_rare(experiment := Recorded.read(run).experiment({})):
+        return schema
+
+    frequent = _frequent_categories(experiment)
+    rare = [name for name, categories in named.items() if not categories <= (frequent or {}).get(name, set())]
+    if rare:
+        warnings.warn(
+            f"the export {'may name' if frequent is None else 'names'} rare categories of {quote_names(rare)}, which "
+            f"fewer than {MIN_CATEGORY_ROWS} rows have and which can identify individuals; before you share it, train "
+            "in a new run without model.weights and data.dataset.reading, which merges them",
+            stacklevel=2,
+        )
+    if frequent:
+        schema["columns"] = [_narrowed(column, frequent.get(column["name"])) for column in schema.get("columns", ())]
+    return schema
+
+
+def _narrowed(column: dict[str, Any], kept: set[str] | None) -> dict[str, Any]:
+    if kept is None:
+        return column
+    return {**column, "categories": [name for name in column.get("categories", ()) if name in kept]}
+
+
+def _inferred_categories(stored: StoredRun) -> dict[str, set[str]]:
+    """Return {feature column: its categories that cells have given} for a table without a schema file."""
+    dataset = stored.setting("data", "dataset")
+    table = dataset.get("dataset", dataset) if isinstance(dataset, Mapping) else None
+    if not isinstance(table, Mapping) or table.get("name") != "table" or table.get("schema"):
+        return {}
+    reader = get(stored.contents(PREPARATION), "intake", {})
+    reader = reader.get("inner", reader)
+    features = [column for column in stored.contents(COLUMNS).get("columns", ()) if column["role"] == "feature"]
+    no_values = {"", "other", *table.get("empty", ())}
+    return {
+        column["name"]: {name for name in column["categories"] if name.lower() not in no_values}
+        for column in features or reader.get("columns", ())
+        if column.get("kind") == "category"
+    }
+
+
+def _may_keep_rare(experiment: Experiment) -> bool:
+    dataset = experiment.data.dataset
+    rules = ReadingRules(int(str(dataset.params["reading"])))
+    merges = rules.merges_rare_categories if dataset.name == "table" else rules.encodes_current_labels_and_domains
+    return not merges or experiment.model.weights is not None
+
+
+def _frequent_categories(experiment: Experiment) -> dict[str, set[str]] | None:
+    """Read the table again, and return {column: its categories that are not rare}; None if they cannot be counted."""
+    if experiment.data.dataset.name != "table":
+        return None
+    try:
+        dataset = build_source(experiment).load(data_folder(experiment.runtime.data_dir))
+    except (SettingError, OSError):
+        return None
+    if dataset.schema is None:
+        return None
+    rows = torch.cat([dataset.x[:], dataset.test_x[:]]).sum(0).tolist()
+    return {
+        column.name: {
+            name for index, name in enumerate(column.categories, column.first) if rows[index] >= MIN_CATEGORY_ROWS
+        }
+        for column in dataset.schema.columns
+        if column.role == "feature" and column.kind == "category"
+    }

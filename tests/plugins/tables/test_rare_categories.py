@@ -1,0 +1,129 @@
+"""Exports and drafted schemas name no category of fewer than five rows, and earlier runs keep their features."""
+
+import json
+import warnings
+
+import pytest
+
+import fedgen
+from fedgen.plugins.tables.drafting.draft import draft_schema
+from fedgen.plugins.tables.table_source import OwnTable
+
+DIAGNOSES = ["zoster"] + ["yaws"] * 4 + ["gout"] * 5 + ["cold", "flu"] * 45
+
+
+def write(path, **columns):
+    rows = len(next(iter(columns.values())))
+    columns |= {"age": [18, 93] + [20 + 7 * row % 50 for row in range(rows - 2)]}
+    columns.setdefault("ill", ["yes" if row % 3 else "no" for row in range(rows)])
+    path.write_text("\n".join(",".join(map(str, row)) for row in [columns, *zip(*columns.values(), strict=True)]))
+    return path
+
+
+def load(path, **settings):
+    dataset = OwnTable(path=str(path), label="ill", **settings).load(path.parent)
+    return {column.name: column.categories for column in dataset.schema.columns}
+
+
+def train(table, out, weights=None, **settings):
+    experiment = fedgen.Experiment(
+        data={
+            "dataset": {"name": "table", "path": str(table), "label": "ill", **settings},
+            "clients": 2,
+            "partition": "iid",
+        },
+        model={"name": "logistic", **({"weights": str(weights)} if weights else {})},
+        federation={"rounds": 1},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    return fedgen.run(experiment, out).folder
+
+
+def categories_of(run):
+    return json.loads((run / "columns.json").read_text())["columns"][0]["categories"]
+
+
+def export(run, out):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        fedgen.export(run, out)
+    return [str(each.message) for each in caught if "rare categories" in str(each.message)]
+
+
+@pytest.mark.parametrize("test", [0.2, 0.6])
+def test_rare_categories_become_one_whatever_the_split(test, tmp_path):
+    table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
+    assert load(table, test=test)["diagnosis"] == ("cold", "flu", "gout", "other")
+
+
+def test_a_note_names_the_merged_column_and_no_value(tmp_path):
+    table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
+    (note,) = OwnTable(path=table.name, label="ill").load(tmp_path).remarks
+    assert note.startswith("a.csv: the rare categories of 'diagnosis' become 'other'")
+    assert "zoster" not in note
+
+
+def test_classes_missing_values_and_an_existing_other_stay(tmp_path):
+    table = write(tmp_path / "a.csv", ward=["x", "?"] + ["Other", "day"] * 49, ill=[*DIAGNOSES[1:], "flu"])
+    columns = load(table, missing="category")
+    assert {*columns["ward"]} == {"Other", "day", "?"}
+    assert "yaws" in columns["ill"]
+    assert "yaws" in draft_schema(table, "ill").columns["ill"][0]["categories"]
+
+
+def test_a_schema_keeps_what_it_declares(tmp_path):
+    table, schema = write(tmp_path / "a.csv", diagnosis=DIAGNOSES), tmp_path / "a.toml"
+    schema.write_text(str(draft_schema(table)).replace('"gout"', '"gout", "zoster"'))
+    assert "zoster" in load(table, schema=str(schema))["diagnosis"]
+
+
+def test_a_draft_names_no_rare_value_and_reads_its_table(tmp_path):
+    diagnoses = DIAGNOSES + ["cold", "flu"] * 100
+    table = write(
+        tmp_path / "a.csv",
+        diagnosis=diagnoses,
+        drug=[f"anti{name}" for name in diagnoses],
+        dose=[{"zoster": 137, "yaws": 137, "gout": 20, "cold": 30, "flu": 40}[name] for name in diagnoses],
+        family=[f"Smith{chr(97 + row % 10)}{chr(97 + row // 10 % 10)}" for row in range(300)],
+    )
+    schema = tmp_path / "a.toml"
+    schema.write_text(draft := str(draft_schema(table)))
+    assert not any(name in draft for name in ("zoster", "yaws", "Smith"))
+    assert load(table, schema=str(schema))["diagnosis"] == ("cold", "flu", "gout", "other")
+
+
+def test_an_export_names_no_rare_value_and_predicts_its_rows(tmp_path):
+    table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
+    run, out = train(table, tmp_path / "run"), tmp_path / "export"
+    assert not export(run, out)
+    contents = b"".join(file.read_bytes() for file in out.rglob("*") if file.is_file())
+    assert b"zoster" not in contents
+    assert b"yaws" not in contents
+    assert '{"diagnosis": "other", "age": 50}' in (out / "README.md").read_text()
+    rows = [{"diagnosis": name, "age": 30} for name in ("zoster", "other", "flu")]
+    zoster, other, flu = fedgen.predict(out, rows).probabilities.tolist()
+    assert zoster == other != flu
+
+    # More rows of a merged category do not change the features of these weights.
+    larger = write(tmp_path / "b.csv", diagnosis=DIAGNOSES + ["yaws"] * 9)
+    assert categories_of(train(larger, tmp_path / "next", out)) == ["cold", "flu", "gout", "other"]
+
+
+def test_an_earlier_run_and_its_successors_keep_their_features_and_warn(tmp_path):
+    table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
+    earlier = train(table, tmp_path / "earlier", reading=6)
+    for run in (earlier, train(table, tmp_path / "next", earlier)):
+        assert categories_of(run) == ["cold", "flu", "gout", "yaws", "zoster"]
+        (warning,) = export(run, out := tmp_path / f"export-{run.name}")
+        assert "names rare categories of 'diagnosis'" in warning
+        assert '"diagnosis": "gout"' in (out / "README.md").read_text()
+    assert categories_of(train(table, tmp_path / "fresh")) == ["cold", "flu", "gout", "other"]
+
+    table.unlink()
+    assert "may name rare categories" in export(earlier, tmp_path / "without-table")[0]
+
+
+def test_an_earlier_run_without_rare_categories_gets_no_warning(tmp_path):
+    run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES[5:]), tmp_path / "run", reading=6)
+    assert not export(run, tmp_path / "export")
