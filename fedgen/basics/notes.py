@@ -74,15 +74,20 @@ class Topic(StrEnum):
 
 
 class Note(str):
-    """A note with a `topic`, and the dotted keys of the `settings` that it is about."""
+    """A note with a `topic`, and the dotted keys of the `settings` that it is about.
+
+    If it quotes cells of the user's data, `unquoted` says the same without them.
+    """
 
     topic: str
     settings: tuple[str, ...]
+    unquoted: str = ""
 
     def __new__(cls, text: str, topic: str = "", settings: Iterable[str] = ()) -> Self:
         note = super().__new__(cls, text)
         note.topic = str(topic)
         note.settings = tuple(settings)
+        note.unquoted = text.unquoted if isinstance(text, Note) else ""
         return note
 
 
@@ -117,6 +122,30 @@ def send_to_logger(note: str) -> None:
 
 def topic_of(note: str) -> str:
     return note.topic if isinstance(note, Note) else ""
+
+
+def quoting_cells(text: str, unquoted: str) -> Note:
+    """Return a note whose `text` quotes cells, and is thus for the terminal. Files and trackers get `unquoted`."""
+    note = Note(text)
+    note.unquoted = f"{unquoted}; fedgen run --check quotes the cells"
+    return note
+
+
+def without_cells(note: str) -> str:
+    """Return the form of a note that quotes no cell.
+
+    >>> without_cells(prefixed("a.csv: ", quoting_cells("column 'age' has 130", "column 'age' has an outlier")))
+    "a.csv: column 'age' has an outlier; fedgen run --check quotes the cells"
+    """
+    return reworded(note, note.unquoted) if isinstance(note, Note) and note.unquoted else note
+
+
+def prefixed(prefix: str, note: str) -> str:
+    """Put a prefix before a note, and before its form without cells."""
+    longer = reworded(note, prefix + note)
+    if isinstance(longer, Note) and isinstance(note, Note) and note.unquoted:
+        longer.unquoted = prefix + note.unquoted
+    return longer
 
 
 def reworded(note: str, text: str) -> str:

@@ -97,7 +97,7 @@ class GeneratorEvaluation:
         if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
             items += exhibits.report_membership(generators, context, self.evaluator.blur)
         if is_image(dataset.input_shape):
-            items.append(exhibits.draw_sample_grid(draw, self.model, dataset))
+            items.append(exhibits.draw_sample_grid(draw, self.model, dataset, context.shows_real_data))
         if not context.last:
             return items
         if len(dataset.classes) > 1 and self.evaluator.classifiers:
@@ -106,7 +106,7 @@ class GeneratorEvaluation:
             items.append(exhibits.tabulate_classes(self.evaluator, draw(labels), labels, dataset))
         if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
             labels = generators.labels(samples_to_search(dataset.input_shape), self.seed)
-            items += exhibits.report_copying(draw(labels), dataset)
+            items += exhibits.report_copying(draw(labels), dataset, context.shows_real_data)
         return items
 
 

@@ -55,27 +55,31 @@ def describe_exchange(generator_count: int, broadcast: Broadcast, context: Repor
     return Text("generated-words", "Generated samples", f"{text} {metrics}", section=SECTION)
 
 
-def draw_sample_grid(draw: Callable[[Tensor], Tensor], model: Model, dataset: Dataset) -> Images:
-    """Draw one row per class, with its first real samples (zeros if there are none) and those of draw(labels)."""
+def draw_sample_grid(draw: Callable[[Tensor], Tensor], model: Model, dataset: Dataset, shows_real: bool) -> Images:
+    """Draw one row per class: if `shows_real`, its first real samples (or zeros), and then those of draw(labels)."""
+    real_columns = REAL_PER_ROW if shows_real else 0
     classes = torch.arange(min(len(dataset.classes), MAX_GRID_ROWS))
     columns_that_fit = MAX_GRID_VALUES // (len(classes) * dataset.x[0].numel())
     columns = min(MAX_GENERATED_PER_ROW, max(MIN_GENERATED_PER_ROW, columns_that_fit))
     samples = _undo_scaling(draw(classes.repeat_interleave(columns)), dataset.scaling)
     rows = []
     for label, generated in enumerate(samples.split(columns)):
-        real = _undo_scaling(dataset.x[dataset.y == label][:REAL_PER_ROW], dataset.scaling)
-        padding = real.new_zeros(REAL_PER_ROW - len(real), *real.shape[1:])
+        real = _undo_scaling(dataset.x[dataset.y == label][:real_columns], dataset.scaling)
+        padding = real.new_zeros(real_columns - len(real), *real.shape[1:])
         rows.append(torch.cat([real, padding, generated]))
     low, high = range_of(build_gan(model).design.form.output, dataset.x, dataset.scaling)
+    if shows_real:
+        title, remark = "Real samples, and generated ones to the right", "The real samples are training samples."
+    else:
+        title, remark = "Generated samples", "To see training samples beside them, set tracking.show_real_data = true."
     return Images(
         "generated",
-        "Real samples, and generated ones to the right",
+        title,
         pixels_of(torch.cat(rows), low, high),
-        columns=REAL_PER_ROW + columns,
-        split=REAL_PER_ROW,
+        columns=real_columns + columns,
+        split=real_columns,
         series=True,
-        caption=f"Rows: {', '.join(dataset.classes[: len(classes)])}. The real samples are training samples, shown "
-        "because this is a simulation.",
+        caption=f"Rows: {', '.join(dataset.classes[: len(classes)])}. {remark}",
         section=SECTION,
     )
 
@@ -120,13 +124,13 @@ def tabulate_baselines(classifiers: Sequence[str], context: ReportContext) -> Ta
     )
 
 
-def report_copying(samples: Tensor, dataset: Dataset) -> list[ReportItem]:
-    """Compare generated and held-out samples by their nearest training samples, and show the closest pairs."""
+def report_copying(samples: Tensor, dataset: Dataset, shows_real: bool) -> list[ReportItem]:
+    """Compare generated and held-out samples by their nearest training samples. `shows_real` adds the closest pairs."""
     check = CopyCheck.of(samples, dataset.x[:], dataset.test_x)
     if isinstance(check, Verdict):  # the samples could not be compared
         return [_describe_verdict(check)]
     items: list[ReportItem] = [_describe_verdict(check.verdict), _tabulate_distances(check)]
-    if is_image(dataset.input_shape):
+    if shows_real and is_image(dataset.input_shape):
         items.append(_show_closest_pairs(check, dataset.scaling))
     return items
 

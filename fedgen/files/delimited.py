@@ -15,6 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from fedgen.basics.notes import prefixed, quoting_cells
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.packed_rows import PackedRows, Row, widths_of
 from fedgen.files.progress import EVERY, report_reading
@@ -339,7 +340,9 @@ def extract_table(
         raise errors.error
     if not header:
         return TableRows(
-            [*map(str, range(width))], _in_order(rows, blank), tuple(f"{path.name}: {remark}" for remark in remarks)
+            [*map(str, range(width))],
+            _in_order(rows, blank),
+            tuple(prefixed(f"{path.name}: ", remark) for remark in remarks),
         )
 
     # 4. Drop repetitions of the header, as in concatenated files. With digits in it, an equal row may be a sample.
@@ -359,7 +362,9 @@ def extract_table(
         remarks.append(f"line {rows[0][0]} has units ({', '.join(units.values())}), and is not a sample{IS_SAMPLE}")
         rows = rows[1:]
     named = {names[place]: unit for place, unit in units.items() if re.search(r"\w|%", unit)}
-    return TableRows(names, _in_order(rows, blank), tuple(f"{path.name}: {remark}" for remark in remarks), named)
+    return TableRows(
+        names, _in_order(rows, blank), tuple(prefixed(f"{path.name}: ", remark) for remark in remarks), named
+    )
 
 
 def _ends(rows: Sequence[Row], width: int, header: bool, blank_rows: bool) -> tuple[int, int]:
@@ -431,7 +436,8 @@ def _left_out(rows: Sequence[Row], side: str) -> list[str]:
     lines = f"line {rows[0][0]}" if len(rows) == 1 else f"lines {rows[0][0]} to {rows[-1][0]}"
     first = next(cell.strip() for cell in rows[0][1] if cell.strip())
     remedy = IS_SAMPLE if side == "below" else ""
-    return [f"{lines} {side} the table ({first[:30]!r}{', ...' if len(rows) > 1 else ''}) left out{remedy}"]
+    text = f"{lines} {side} the table ({first[:30]!r}{', ...' if len(rows) > 1 else ''}) left out{remedy}"
+    return [quoting_cells(text, unquoted=f"{lines} {side} the table left out{remedy}")]
 
 
 def _even(rows: Sequence[Row], width: int, path: Path, errors: ErrorCollector) -> Sequence[Row]:

@@ -57,7 +57,7 @@ def build_report_items(
         _plot_counts(changes, context),
         _plot_distances(changes),
         *_plot_shapes(changes, context),
-        _plot_samples(changes, context),
+        *([_plot_samples(changes, context)] if context.shows_real_data else []),
         _tabulate_clients(changes, context),
     ]
 

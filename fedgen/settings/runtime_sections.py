@@ -144,6 +144,7 @@ class TrackingSection(Section):
     """The report and the observers of a run; nothing here changes its result."""
 
     report: bool = Field(True, description="write report.html and its figures when the run ends")
+    show_real_data: bool = Field(False, description="show real samples and cells of your data in reports and trackers")
     observers: Annotated[tuple[Annotated[Choice, PartKind("observer")], ...], Field(strict=False)] = Field(
         (), description="callbacks that observe every round: experiment trackers, or custom classes as 'module:Class'"
     )

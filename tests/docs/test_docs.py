@@ -384,7 +384,7 @@ def test_the_documents_stay_short() -> None:
     assert words([README]) <= 1280
     assert words([ROOT / "CONTRIBUTING.md"]) <= 4400
     assert words(GUIDES) <= 23_900
-    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 58_200
+    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 58_300
 
 
 def test_the_configuration_pages_have_every_section_and_kind() -> None:

@@ -97,7 +97,7 @@ def test_an_image_generator_without_classes_is_evaluated_by_appearance(mode: str
     pixels = np.random.default_rng(0).integers(0, 256, (60, 8, 8))
     np.savez(tmp_path / "grey.npz", x_train=pixels, y_train=np.zeros(60, int), x_test=pixels, y_test=np.zeros(60, int))
     data = {"clients": 4, "dataset": {"name": "images", "path": str(tmp_path / "grey.npz")}, "partition": "iid"}
-    settings = experiment("fedsyn", mode, data=data)
+    settings = experiment("fedsyn", mode, data=data, tracking={"show_real_data": True})
     result = run(settings, tmp_path / "run")
     assert no_failures(tmp_path / "run")
     assert leading_metric(result.metrics) == "coverage"
@@ -120,7 +120,14 @@ def test_figures_of_standardised_images_look_like_the_originals() -> None:
     federation = Federation(experiment("servergen", **tables, model={"name": "gan", "latent": 8, "output": "linear"}))
     plain = Federation(experiment("servergen")).dataset
     context = ReportContext(
-        0, False, torch.arange(4), "clients", federation.dataset, 100, lambda clients: pytest.fail("unused")
+        0,
+        False,
+        torch.arange(4),
+        "clients",
+        federation.dataset,
+        100,
+        lambda clients: pytest.fail("unused"),
+        shows_real_data=True,
     )
     picture = federation.method.exhibits(federation.method.initial_state(0), context)[1]
     assert isinstance(picture, Images)

@@ -80,7 +80,7 @@ def test_copies_are_distinguished_from_held_out_and_blurred_samples(federation):
     distances, _ = NearestNeighbors(n_neighbors=2).fit(data.x.flatten(1)).kneighbors(data.test_x.flatten(1))
     np.testing.assert_allclose(held_out.distances, distances / 8, atol=1e-5)
     assert Neighbours.of(blurred, data.x).copies() == 0
-    words, table, pairs = report_copying(noisy, data)
+    words, table, pairs = report_copying(noisy, data, shows_real=True)
     assert words.text.startswith("The generator copies training samples: about 100 %")
     assert [row[-1] for row in table.rows] == ["100.0 %", f"{100 * held_out.copies():.1f} %"]
     assert held_out.copies() < 0.02

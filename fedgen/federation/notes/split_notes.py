@@ -6,6 +6,7 @@ from fedgen.basics.notes import Note, Topic
 from fedgen.basics.published_names import is_pretrained
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
+from fedgen.federation.real_data import reader_name
 from fedgen.settings.experiment import has_splits_as_keys
 
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
@@ -40,7 +41,7 @@ def pooled_note(federation: Federation) -> str:
 
 def random_test_note(federation: Federation) -> str:
     """Say that the test set is a random sample of the user's data."""
-    dataset, reader = federation.dataset, _reader_name(federation)
+    dataset, reader = federation.dataset, reader_name(federation.experiment)
     scores_users_data = federation.method_traits.predicts and (names_custom_code(reader) or reader in READERS)
     if not scores_users_data or dataset.places is None or not dataset.places.is_random:
         return ""
@@ -56,16 +57,8 @@ def random_test_note(federation: Federation) -> str:
 
 def reads_own_data(federation: Federation) -> bool:
     """Return whether the samples are the user's: from their files, from Python or from the Hub."""
-    reader = _reader_name(federation)
+    reader = reader_name(federation.experiment)
     return reader in READERS or names_custom_code(reader) or is_pretrained(reader)
-
-
-def _reader_name(federation: Federation) -> str:
-    source = federation.experiment.data.dataset
-    if source.name != "encoded":
-        return source.name
-    wrapped = source.params.get("dataset", "")  # the data set that is encoded, as a name or a table
-    return str(wrapped["name"] if isinstance(wrapped, dict) else wrapped)
 
 
 def index_lists_note(federation: Federation) -> str:

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array, coarse
+from fedgen.basics.notes import quoting_cells
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, nearest, suggest
 from fedgen.files.categories import parse_yes_no, reading
 from fedgen.files.progress import report_reading
@@ -179,7 +180,9 @@ def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], beyond: Coll
     names = [name for name in column.categories if name and name.lower() != OTHER]
     known = nearest(most_common, names) or next(iter(names), OTHER)
     line = f"same = {{ {toml_key(most_common)} = {toml_value(known)} }}"
-    return f"{remark}; where {most_common!r} is {known!r}, declare that in the schema with {line}"
+    return quoting_cells(
+        f"{remark}; where {most_common!r} is {known!r}, declare that in the schema with {line}", unquoted=remark
+    )
 
 
 def _parse_unconstrained(table: CellTable, column: DeclaredColumn, empty: Collection[str]) -> Values | None:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.notes import quoting_cells
 from fedgen.files.categories import answers, reading
 from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, are_numbers
@@ -161,10 +162,11 @@ def _future_date_remark(name: str, implausible: Collection[str], cells: Iterable
     """Return a remark on dates that lie implausibly in the future."""
     cell = min(implausible)
     rows = sum(map({*implausible}.__contains__, cells))
-    return (
+    return quoting_cells(
         f"column {name!r} has {cell}{' or the like' * (len(implausible) > 1)} in {rows:,} row{'s' * (rows > 1)}, "
         f'which is in the future; correct it, or set same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }} '
-        "if it is unknown"
+        "if it is unknown",
+        unquoted=f"column {name!r} has dates in the future",
     )
 
 

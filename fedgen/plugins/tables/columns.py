@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.notes import quoting_cells
 from fedgen.errors import SettingError
 from fedgen.files.categories import are_codes, most_categories
 from fedgen.files.numerals import Mark, Numerals
@@ -189,9 +190,10 @@ def _censoring_remark(table: CellTable, name: str, numbers: Mapping[str, str]) -
     bound = min(numbers)
     rows = sum(cell in numbers for cell in table.columns[name])
     where = f"{rows:,} row{'s' * (rows > 1)}"
-    return (
+    return quoting_cells(
         f"column {name!r} has {bound!r} or the like in {where}, read as {numbers[bound]}; for another number, set "
-        f'same = {{ {toml_key(name)} = {{ {toml_key(bound)} = "..." }} }}'
+        f'same = {{ {toml_key(name)} = {{ {toml_key(bound)} = "..." }} }}',
+        unquoted=f"column {name!r} has bounds instead of numbers in {where}, which are read as numbers",
     )
 
 
@@ -298,9 +300,10 @@ def _late_births(table: CellTable) -> Iterator[str]:
     latest = max((name for name in last if name not in births), key=last.__getitem__, default=None)
     for name in births:
         if latest is not None and last[name] > last[latest] + 1 and not future_dates(name, {name: last[name]}):
-            yield (
+            yield quoting_cells(
                 f"column {name!r} has days after all of {latest!r}, up to {2000 + floor(last[name])}; where they are a "
-                f"century earlier, write years with four digits, or set ignore = [{name!r}]"
+                f"century earlier, write years with four digits, or set ignore = [{name!r}]",
+                unquoted=f"column {name!r} has days after all of {latest!r}, which may be a century earlier",
             )
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
+from fedgen.basics.amounts import format_count
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.plugins.tables.columns import kind_of
@@ -19,13 +20,26 @@ MAX_CATEGORIES = 3
 MAX_WIDTH = 44
 """The maximum length of a shown value."""
 
+RangeFormat = Callable[[Column, float, float], str]
+
 
 def summaries(
-    schema: Schema, x: Array, labels: Array, kept_codes: Mapping[str, Sequence[str]] | None = None
+    schema: Schema,
+    x: Array,
+    labels: Array,
+    kept_codes: Mapping[str, Sequence[str]] | None = None,
+    format_range: RangeFormat | None = None,
+    min_rows: int = 0,
 ) -> list[ColumnSummary]:
-    """Summarise each column in file order, from the unscaled x[s, d] and labels[s]. See `CellTable.kept_codes`."""
+    """Summarise each column in file order, from the unscaled x[s, d] and labels[s]. See `CellTable.kept_codes`.
+
+    `format_range` replaces `span`, and categories of fewer than `min_rows` rows are counted but not named.
+    """
     kept_codes = kept_codes or {}
-    return [_with_kept_codes(_summary(column, x, labels), kept_codes.get(column.name, ())) for column in schema.columns]
+    return [
+        _with_kept_codes(_summary(column, x, labels, format_range or span, min_rows), kept_codes.get(column.name, ()))
+        for column in schema.columns
+    ]
 
 
 def _with_kept_codes(summary: ColumnSummary, codes: Sequence[str]) -> ColumnSummary:
@@ -34,7 +48,7 @@ def _with_kept_codes(summary: ColumnSummary, codes: Sequence[str]) -> ColumnSumm
     return replace(summary, becomes=f"{summary.becomes}, {' and '.join(codes)} kept, not read as missing")
 
 
-def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
+def _summary(column: Column, x: Array, labels: Array, format_range: RangeFormat, min_rows: int) -> ColumnSummary:
     if column.role == "left out":
         return ColumnSummary(column.name, "nothing", becomes=f"left out: {column.why}")
     if column.role == "derived":
@@ -60,7 +74,7 @@ def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
         low, high = column.low, column.high  # x may hold them less exactly
         if column.declared or low is None or high is None:
             low, high = float(np.nanmin(numbers)), float(np.nanmax(numbers))
-        return ColumnSummary(column.name, _kind(column), span(column, low, high), empty, becomes)
+        return ColumnSummary(column.name, _kind(column), format_range(column, low, high), empty, becomes)
 
     # Count the rows of each category. Categorical features are one-hot; labels and yes/no columns hold an index.
     if column.kind == "category" and not is_label:
@@ -71,7 +85,7 @@ def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
         rows = np.bincount(known.astype(np.int64), minlength=len(column.categories))
     counts = dict(zip(column.categories, map(int, rows), strict=True))
     absent = sum(counts.pop(name) for name in column.categories if name.lower() in MISSING)
-    return ColumnSummary(column.name, column.kind, most_frequent(counts), absent or empty, becomes)
+    return ColumnSummary(column.name, column.kind, most_frequent(counts, min_rows), absent or empty, becomes)
 
 
 def _kind(column: Column) -> str:
@@ -93,17 +107,22 @@ def span(column: Column, low: float, high: float) -> str:
     return f"{' to '.join(dict.fromkeys(shown))}{unit}"
 
 
-def most_frequent(rows: Mapping[str, int]) -> str:
-    """Format the most frequent cells with their percentages.
+def most_frequent(rows: Mapping[str, int], min_rows: int = 0) -> str:
+    """Format the most frequent cells that have at least `min_rows` rows, with their percentages.
 
     >>> most_frequent({"north": 30, "south": 60, "": 2, "east": 9, "west": 1})
     'south 60 %, north 30 %, east 9 %, 1 more'
+    >>> most_frequent({"north": 98, "west": 2}, min_rows=5), most_frequent({"east": 1, "west": 2}, min_rows=5)
+    ('north 98 %, 1 more', '2 rare values')
     """
     known = {cell: count for cell, count in rows.items() if cell}
     total = max(1, sum(known.values()))
     order = sorted(known, key=lambda cell: (-known[cell], cell))
-    named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in order[:MAX_CATEGORIES]]
-    more = f", {len(order) - MAX_CATEGORIES:,} more" if len(order) > MAX_CATEGORIES else ""
+    shown = [cell for cell in order[:MAX_CATEGORIES] if known[cell] >= min_rows]
+    if order and not shown:
+        return format_count(len(order), "rare value")
+    named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in shown]
+    more = f", {len(order) - len(shown):,} more" if len(order) > len(shown) else ""
     return ", ".join(named) + more
 
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedgen import registry
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import Topic
+from fedgen.basics.notes import Topic, prefixed
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.client_files import FileSplit, find_test_files
 from fedgen.data.holdout import draw_test_mask
@@ -20,6 +20,7 @@ from fedgen.data.targets import owner_indices
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import encode_names
 from fedgen.files.table import CellTable, read_table
+from fedgen.plugins.tables.coarse_overview import coarse_summaries
 from fedgen.plugins.tables.column_features import FeatureRows
 from fedgen.plugins.tables.column_kind import ReadingHints
 from fedgen.plugins.tables.declared.declared_rows import rows_of
@@ -47,7 +48,10 @@ def dataset_of(
 ) -> Dataset:
     """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
     table = rows.table
-    remarks = [Topic.TABLE.warning(f"{settings.path}: {remark}") for remark in (*lost, *table.warnings, *rows.remarks)]
+    remarks = [
+        Topic.TABLE.warning(prefixed(f"{settings.path}: ", remark))
+        for remark in (*lost, *table.warnings, *rows.remarks)
+    ]
     clients, client = ((), None) if roles.client is None else encode_names(_owners(table, roles.client, settings, test))
     known = partition_columns(table, roles, ~test)  # before x is copied, as it needs memory for a while
     return Dataset(
@@ -64,6 +68,7 @@ def dataset_of(
         lost_owners=lost,
         schema=replace(rows.schema, form=table.form()),
         overview=tuple(summaries(rows.schema, rows.x, rows.labels, table.kept_codes)),
+        coarse_overview=tuple(coarse_summaries(rows.schema, rows.x, rows.labels, table.kept_codes)),
         remarks=(*remarks, *table.remarks),
         places=Places(rows.file_rows[~test], total, is_random),
         test_owner=None

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Literal, TypeAlias
 
+from fedgen.basics.notes import quoting_cells
 from fedgen.files.categories import letters, reading
 from fedgen.files.table import CellTable
 from fedgen.files.toml_json import toml_key, toml_value
@@ -84,9 +85,10 @@ def note_near_duplicates(columns: Iterable[tuple[str, Collection[str]]]) -> Iter
         if len(categories) <= MAX_CATEGORIES and (equivalents := find_abbreviations(categories)):
             shown = " and ".join(f"{category!r} beside {word!r}" for category, word in [*equivalents.items()][:3])
             lines = ", ".join(f"{toml_key(category)} = {toml_value(word)}" for category, word in equivalents.items())
-            yield (
+            yield quoting_cells(
                 f"column {column!r} has {shown} as different categories; where they are one, set "
-                f"same = {{ {toml_key(column)} = {{ {lines} }} }}"
+                f"same = {{ {toml_key(column)} = {{ {lines} }} }}",
+                unquoted=f"column {column!r} has categories that may abbreviate each other",
             )
         by_letters = defaultdict(list)
         for category in categories:
@@ -94,7 +96,8 @@ def note_near_duplicates(columns: Iterable[tuple[str, Collection[str]]]) -> Iter
                 by_letters[letters(category)].append(category)
         if groups := [spellings for spellings in by_letters.values() if len(spellings) > 1]:
             shown = "; ".join(" and ".join(map(repr, spellings)) for spellings in groups[:3])
-            yield (
+            yield quoting_cells(
                 f"column {column!r} has {shown} as different categories; where they are one, set "
-                f'same = {{ {toml_key(column)} = "letters" }}'
+                f'same = {{ {toml_key(column)} = "letters" }}',
+                unquoted=f"column {column!r} has categories that differ only in spelling",
             )

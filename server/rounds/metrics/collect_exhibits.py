@@ -14,6 +14,7 @@ from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
+from fedgen.federation.real_data import shows_real_data
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.loop import Loop
@@ -50,6 +51,7 @@ def note_exhibits(session: Session, loop: Loop, record: RoundRecord, note: Calla
         common=federation.common_state,
         training=federation.real_indices,
         on_gpu=partial(loop.call_on_gpu, session) if federation.only_workers_have_gpus else None,
+        shows_real_data=shows_real_data(federation.experiment),
     )
 
     def report_problem(reason: str) -> None:

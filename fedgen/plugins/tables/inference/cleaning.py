@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.amounts import quote_names
 from fedgen.basics.arrays import Array
+from fedgen.basics.notes import quoting_cells
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, answers, reading, spellings
 from fedgen.files.numerals import DIGIT, MANY
@@ -200,9 +201,10 @@ def note_unparsed(names: Iterable[tuple[str, Collection[str]]], extra_checks: bo
             extra_checks and _may_be_numbers(categories)
         ):
             example = min(filter(DIGIT.search, categories))
-            yield (
+            yield quoting_cells(
                 f"column {column!r} has texts such as {example!r}, read as {len(categories)} categories; write "
-                f"all in one form to have numbers, or set categorical = [{column!r}]"
+                f"all in one form to have numbers, or set categorical = [{column!r}]",
+                unquoted=f"column {column!r} has texts that look like numbers or dates, read as categories",
             )
 
 

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.notes import quoting_cells
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, most_categories
 from fedgen.files.numerals import find_unusable_numbers
@@ -222,7 +223,7 @@ def _missing_value_remedy(name: str, cell: str, empty: Collection[str]) -> str:
 
 def note_unseen(columns: Iterable[Column], x: Array, test: NDArray[np.bool_]) -> list[str]:
     """Return a remark on each column with categories that no training row has."""
-    remarks = []
+    remarks: list[str] = []
     for column in columns:
         indicators = x[:, column.first : column.first + column.width]
         if column.kind != "category" or indicators[~test].any(0).all():
@@ -231,10 +232,11 @@ def note_unseen(columns: Iterable[Column], x: Array, test: NDArray[np.bool_]) ->
         named = ", ".join(repr(column.categories[each]) for each in lacking[:5])
         more = f" and {len(lacking) - 5} others" if len(lacking) > 5 else ""
         count = int(indicators[test][:, lacking].sum())
-        remarks.append(
+        text = (
             f"column {column.name!r} has {named}{more} in test rows alone ({count:,} of {int(test.sum()):,}), so that "
             f"nothing is learned of {'it' if len(lacking) == 1 else 'them'}; correct what is misspelt"
         )
+        remarks.append(quoting_cells(text, unquoted=f"column {column.name!r} has categories in test rows alone"))
     return remarks
 
 

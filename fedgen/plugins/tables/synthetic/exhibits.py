@@ -11,9 +11,11 @@ from torch import Tensor
 
 from fedgen.contracts.method import EvalData
 from fedgen.exhibits import Curve, Curves, Heatmap, ReportItem, Table, Text
+from fedgen.files.categories import MIN_CATEGORY_ROWS
 from fedgen.generative.labels import draw_labels
 from fedgen.parameters import Array
 from fedgen.plugins.tables.cells import cells_of
+from fedgen.plugins.tables.drafting.column_types import round_bounds
 from fedgen.plugins.tables.synthetic.lost_relations import WEAKEST, lost_relations, weakest_tested
 from fedgen.plugins.tables.synthetic.row_sampler import RowGenerator
 from fedgen.plugins.tables.synthetic.similarity import (
@@ -55,9 +57,11 @@ class RowEvaluator:
         more = len(lost) - MAX_NAMED
         return [*lost[:MAX_NAMED], *([f"{more:,} further relations of columns were lost"] if more > 0 else [])]
 
-    def exhibits(self, learned: RowGenerator, x: Tensor, y: Tensor, words: str) -> Sequence[ReportItem]:
+    def exhibits(
+        self, learned: RowGenerator, x: Tensor, y: Tensor, words: str, shows_real: bool
+    ) -> Sequence[ReportItem]:
         drawn = self._sample_table(learned, min(len(y), MAX_EVALUATED))
-        return [*exhibits_of(self._real(x, y), drawn, self.table.label, words, self.notes(learned, x, y))]
+        return [*exhibits_of(self._real(x, y), drawn, self.table.label, words, self.notes(learned, x, y), shows_real)]
 
     def _real(self, x: Tensor, y: Tensor) -> dict[str, Array]:
         return self.table.table(*subsample(x, y))
@@ -68,18 +72,26 @@ class RowEvaluator:
 
 
 def exhibits_of(
-    real: Mapping[str, Array], drawn: Mapping[str, Array], label: str, words: str, lost: Sequence[str]
+    real: Mapping[str, Array], drawn: Mapping[str, Array], label: str, words: str, lost: Sequence[str], shows_real: bool
 ) -> Iterator[ReportItem]:
-    """Yield the report items. `words` describes the privacy of the release, and `lost` the lost relations."""
+    """Yield the report items. `words` describes the privacy of the release, and `lost` the lost relations.
+
+    Unless `shows_real`, the plots have rounded ranges, and no bin or category of only a few real rows.
+    """
+    min_rows = 1 if shows_real else MIN_CATEGORY_ROWS
     similarity = likeness(real, drawn, label)
     numbers, others = in_numbers(real, drawn)
 
     # The texts explain the score and its limits, and name the relations that were lost.
+    plots = (
+        "The plots show real rows, also single ones."
+        if shows_real
+        else f"The plots omit bins and categories of fewer than {min_rows} real rows."
+    )
     words += (
         " Quality is the mean similarity of columns and of pairs that depend on each other, where 1 means identical. "
-        "The plots show real rows, which only a simulation has in one place; leave them out (tracking.report = false) "
-        "where they must stay secret.\n\nQuality does not measure weak relations, relations among three columns, rare "
-        "values, or whether rows copy real individuals."
+        f"{plots}\n\nQuality does not measure weak relations, relations among three columns, rare values, or whether "
+        "rows copy real individuals."
     )
     if (weakest := weakest_tested(len(real[label]))) > WEAKEST:
         words += f" With so few rows, the loss of a relation weaker than {min(weakest, 1):.2f} could not be tested."
@@ -91,14 +103,15 @@ def exhibits_of(
     # The plots and the table show the columns and the pairs that are least alike.
     worst_columns = sorted(similarity.columns, key=similarity.columns.__getitem__)[:MAX_COLUMNS]
     for index, name in enumerate(worst_columns):
-        plot: Callable[[str, str, Array, Array, float], ReportItem]
+        plot: Callable[[str, str, Array, Array, float, int], ReportItem | None]
         if are_days(real[name]):
             plot = _plot_days
         elif is_numeric(numbers[name]):
             plot = _plot_numbers
         else:
             plot = _plot_categories
-        yield plot(f"rows-column-{index}", name, numbers[name], others[name], similarity.columns[name])
+        if item := plot(f"rows-column-{index}", name, numbers[name], others[name], similarity.columns[name], min_rows):
+            yield item
 
     pairs = similarity.worst_pairs[:MAX_PAIRS]
     yield Table(
@@ -112,46 +125,60 @@ def exhibits_of(
     )
 
 
-def _plot_numbers(figure: str, name: str, real: Array, drawn: Array, score: float) -> Curves:
+def _plot_numbers(figure: str, name: str, real: Array, drawn: Array, score: float, min_rows: int) -> Curves | None:
     """Plot the histograms of a numeric column over the range of nearly all values."""
-    low, high = _central_range(real)
+    if (central := _central_range(real, min_rows)) is None:
+        return None
+    low, high = central
     digit = 10.0 ** (floor(log10(high - low or 1)) - 6)
     offsets = np.rint((np.unique(real[(real >= low) & (real <= high)]) - low) / digit).astype(np.int64)
     step = int(np.gcd.reduce(offsets)) * digit or 1.0
+    if min_rows > 1:  # the ends are cells, so widen them to round numbers, in whole steps
+        first, last = round_bounds(low, high)
+        low, high = low - step * round((low - first) / step), high + step * round((last - high) / step)
     steps = round((high - low) / step) + 1
     width = ceil(steps / 24)  # every bin spans the same number of grid steps
     edges = low + step * (width * np.arange(1 + ceil(steps / width)) - 0.5)
     return _plot_histograms(
-        figure, f"{name}: likeness {score:.3f}", name, (real, drawn), edges, (edges[1:] + edges[:-1]) / 2
+        figure, f"{name}: likeness {score:.3f}", name, (real, drawn), edges, (edges[1:] + edges[:-1]) / 2, min_rows
     )
 
 
-def _plot_days(figure: str, name: str, real: Array, drawn: Array, score: float) -> Curves:
+def _plot_days(figure: str, name: str, real: Array, drawn: Array, score: float, min_rows: int) -> Curves | None:
     """Plot the histograms of days since 1970 by month, or by year for a long range."""
-    first, last = (np.datetime64(int(day), "D").astype("datetime64[M]") for day in _central_range(real))
+    if (central := _central_range(real, min_rows)) is None:
+        return None
+    first, last = (np.datetime64(int(day), "D").astype("datetime64[M]") for day in central)
     unit = "Y" if last - first > 60 else "M"
     starts = np.arange(first.astype(f"datetime64[{unit}]"), last.astype(f"datetime64[{unit}]") + 2)
     edges = starts.astype("datetime64[D]").astype(np.float64)
     which = "month" if unit == "M" else "year"
     title = f"{name} by {which}: likeness {score:.3f}"
     return _plot_histograms(
-        figure, title, f"{which}s from {starts[0]} on", (real, drawn), edges, np.arange(len(edges) - 1.0)
+        figure, title, f"{which}s from {starts[0]} on", (real, drawn), edges, np.arange(len(edges) - 1.0), min_rows
     )
 
 
-def _central_range(real: Array) -> tuple[float, float]:
-    """Return the range of nearly all values."""
-    known = real[np.isfinite(real)]
-    low, high = np.quantile(known, [0.005, 0.995], method="nearest") if len(known) else (0.0, 1.0)
-    return float(low), float(high)
+def _central_range(real: Array, min_rows: int) -> tuple[float, float] | None:
+    """Return the range of nearly all values, with `min_rows` rows at or beyond each end; None if there are too few."""
+    known = np.sort(real[np.isfinite(real)])
+    if len(known) < 2 * min_rows - 1:
+        return None
+    low, high = np.quantile(known, [0.005, 0.995], method="nearest")
+    return float(max(low, known[min_rows - 1])), float(min(high, known[-min_rows]))
 
 
 def _plot_histograms(
-    figure: str, title: str, x_label: str, both: tuple[Array, Array], edges: Array, places: Array
+    figure: str, title: str, x_label: str, both: tuple[Array, Array], edges: Array, places: Array, min_rows: int
 ) -> Curves:
-    """Plot the real and the synthetic histogram between `edges`, at the x positions `places`."""
+    """Plot the real and the synthetic histogram between `edges`, at the x positions `places`.
+
+    Bins of fewer than `min_rows` real rows are drawn as empty.
+    """
     known = [np.asarray(each, np.float64)[np.isfinite(np.asarray(each, np.float64))] for each in both]
-    shares = [np.histogram(each.clip(edges[0], edges[-1]), edges)[0] / max(len(each), 1) for each in known]
+    counts = [np.histogram(each.clip(edges[0], edges[-1]), edges)[0] for each in known]
+    counts[0][counts[0] < min_rows] = 0
+    shares = [count / max(len(each), 1) for count, each in zip(counts, known, strict=True)]
     return Curves(
         figure,
         title,
@@ -163,11 +190,14 @@ def _plot_histograms(
     )
 
 
-def _plot_categories(figure: str, name: str, real: Array, drawn: Array, score: float) -> Heatmap:
-    """Plot the frequencies of the most common categories."""
+def _plot_categories(figure: str, name: str, real: Array, drawn: Array, score: float, min_rows: int) -> Heatmap | None:
+    """Plot the frequencies of the most common categories; None if none has `min_rows` real rows."""
     cells = [np.asarray(each).astype(np.str_) for each in (real, drawn)]
     names, counts = np.unique(cells[0], return_counts=True)
-    shown = names[np.argsort(-counts, kind="stable")][:MAX_CATEGORIES]
+    order = np.argsort(-counts, kind="stable")[:MAX_CATEGORIES]
+    shown = names[order[counts[order] >= min_rows]]
+    if not len(shown):
+        return None
     shares = np.array([[100 * (each == category).mean() for each in cells] for category in shown])
     return Heatmap(
         figure,

@@ -316,7 +316,7 @@ def test_runs_with_coarser_bins_for_many_labels_keep_them(tmp_path: Path) -> Non
 @pytest.mark.parametrize("step", [1, 100, 0.25, 0.001])
 def test_a_histogram_of_numbers_on_a_grid_has_no_false_peaks(step: float) -> None:
     rows = {"age": np.tile(step * np.arange(20, 81), 10), "ill": np.tile(["yes", "no"], 305)}
-    [picture] = [each for each in exhibits_of(rows, rows, "ill", "", []) if isinstance(each, Curves)]
+    [picture] = [each for each in exhibits_of(rows, rows, "ill", "", [], True) if isinstance(each, Curves)]
     assert len({*np.asarray(picture.curves[0].y)[:-1].round(6).tolist()}) == 1
 
 

@@ -124,7 +124,7 @@ def test_the_report_lists_the_columns(trained: Path, tmp_path: Path) -> None:
     by_name = {name: " ".join(cells) for name, *cells in rows[1:]}
     cities = "=1+1 33 %, Köln 33 %, Ulm 33 %"
     assert "identifier" in by_name["id"]
-    assert "20 to 79" in by_name["age"]
+    assert "0 to 100" in by_name["age"]
     assert cities in by_name["city"]
     assert "label" in by_name["sick"]
     shutil.copytree(trained, tmp_path / "run")

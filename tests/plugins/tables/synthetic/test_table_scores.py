@@ -161,7 +161,7 @@ def test_relations_that_were_lost_are_named() -> None:
 def test_few_rows_cannot_show_the_loss_of_a_weak_relation() -> None:
     def words(rows: int) -> str:
         real = {name: cells[:rows] for name, cells in tables(0, 0)[0].items()}
-        return next(exhibits_of(real, real, "sick", "", ())).text
+        return next(exhibits_of(real, real, "sick", "", (), True)).text
 
     assert "weaker than 0.50 could not be tested" in words(36)
     assert "could not be tested" not in words(400)
