@@ -14,6 +14,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew
 from fedgen.data.partition import sample_means
+from fedgen.data.round_ranges import round_bounds
 
 BINS = 12
 """The number of equal-width bins for regression targets."""
@@ -43,13 +44,19 @@ class Holdings:
 
     @classmethod
     def of(
-        cls, dataset: Dataset, shards: Sequence[Tensor], skew: FeatureSkew | None = None, owners: tuple[str, ...] = ()
+        cls,
+        dataset: Dataset,
+        shards: Sequence[Tensor],
+        skew: FeatureSkew | None = None,
+        owners: tuple[str, ...] = (),
+        hides_extremes: bool = False,
     ) -> Holdings:
+        """Count the labels of each shard. With `hides_extremes`, the bins of a regression span a rounded range."""
         kind = dataset.labelled.kind
         y = dataset.y
         names = dataset.classes
         if kind == "numbers":  # a regression
-            y, names = _bin_targets(torch.cat(list(shards)), y)
+            y, names = _bin_targets(torch.cat(list(shards)), y, hides_extremes)
         samples = torch.tensor([len(shard) for shard in shards])
         measure = "" if skew is None else skew.measure
         amounts = () if skew is None else tuple(skew.amounts(len(shards)).tolist())
@@ -64,10 +71,12 @@ class Holdings:
         return cls(kind, names, counts, samples, measure, amounts, owners)
 
 
-def _bin_targets(training_indices: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
+def _bin_targets(training_indices: Tensor, y: Tensor, hides_extremes: bool) -> tuple[Tensor, tuple[str, ...]]:
     """Return the bin of each target (of its mean, for vectors) and the names of the bins."""
     values = sample_means(y.numpy())
     training_values = values[training_indices.numpy()]
+    if hides_extremes:
+        training_values = np.array(round_bounds(float(training_values.min()), float(training_values.max())), np.float64)
     try:
         edges = np.histogram_bin_edges(training_values, BINS)
     except ValueError:  # targets so close to one another that float32 has no numbers between them

@@ -7,8 +7,8 @@ from math import ceil, floor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
+from fedgen.data.round_ranges import round_bounds, years
 from fedgen.files.categories import MIN_CATEGORY_ROWS
-from fedgen.plugins.tables.drafting.column_types import round_bounds, years
 from fedgen.plugins.tables.hours import HOURS
 from fedgen.plugins.tables.overview import span, summaries
 from fedgen.plugins.tables.schema import Column, Schema

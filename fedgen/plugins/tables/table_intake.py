@@ -14,13 +14,13 @@ from fedgen.basics.json_records import to_json
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, require_input, row_numbers
+from fedgen.data.round_ranges import round_bounds
 from fedgen.errors import ErrorCollector
 from fedgen.files.numerals import Mark
 from fedgen.files.table import READING, CellTable, are_numbers, read_table, table_blocks
 from fedgen.plugins.tables.column_features import CodedColumn, FeatureRows
 from fedgen.plugins.tables.columns import kind_of
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
-from fedgen.plugins.tables.drafting.column_types import round_bounds
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings
 from fedgen.plugins.tables.inference.reader_versions import READERS
 from fedgen.plugins.tables.inference.totals import samples_of

@@ -11,6 +11,7 @@ import pytest
 
 from fedgen import Experiment, run
 from fedgen.exhibits import Curves, Heatmap, Images
+from fedgen.federation import Federation
 from fedgen.federation.real_data import shows_real_data
 from fedgen.plugins.tables.coarse_overview import rounded_span
 from fedgen.plugins.tables.hours import HOURS
@@ -95,3 +96,18 @@ def test_plots_of_synthetic_rows_omit_extremes_and_rare_categories() -> None:
 
 def test_times_of_day_are_rounded_to_hours() -> None:
     assert rounded_span(Column("arrival", "feature", "date", unit=HOURS), 7.3, 23.9) == "07:00 to 24:00"
+
+
+@pytest.mark.parametrize(("is_asked", "ends"), [(False, ("0", "1e+03")), (True, ("123", "877"))])
+def test_bins_of_regression_targets_hide_the_extremes(is_asked: bool, ends: tuple[str, str], tmp_path: Path) -> None:
+    rows = [f"{row % 7},{123 if row % 2 else 877}" for row in range(40)]
+    (tmp_path / "costs.csv").write_text("\n".join(["days,cost", *rows]))
+    dataset = {"name": "table", "path": str(tmp_path / "costs.csv"), "kind": "numbers"}
+    experiment = Experiment(
+        data={"dataset": dataset, "clients": 2},
+        model={"loss": "mean_squared_error"},
+        tracking={"show_real_data": is_asked},
+        **SERIAL,
+    )
+    bins = Federation(experiment).data_distribution.columns
+    assert (bins[0].split()[0], bins[-1].split()[-1]) == ends

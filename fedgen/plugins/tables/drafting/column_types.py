@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress, islice
-from math import ceil, floor, log10
+from math import ceil, log10
 from typing import TypeAlias
 
 import numpy as np
@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.column_summary import ColumnSummary
+from fedgen.data.round_ranges import round_bounds, shortest, years
 from fedgen.files.categories import EXACT, FEW, answers, most_categories, reading, spellings
 from fedgen.files.numerals import find_unusable_numbers
 from fedgen.files.table import are_numbers, number, sort_categories
@@ -85,45 +86,6 @@ class Cells:
         """The cell of every row."""
         cells: list[str] = np.array(self.names, np.object_)[self.codes].tolist()
         return cells
-
-
-DIGITS = 12
-"""The decimals to which a bound is rounded, so that 0.1 + 0.2 is 0.3."""
-
-
-def round_bounds(low: float, high: float) -> tuple[float, float]:
-    """Widen a range to round bounds, at most doubling it, so that they do not reveal the exact extremes.
-
-    The bounds are multiples of the largest possible step of 1, 2 or 5 times a power of ten.
-
-    >>> round_bounds(17, 90), round_bounds(12285, 1484705), round_bounds(36.2, 41.9), round_bounds(-4, 31)
-    ((0, 100), (0, 2000000), (35, 45), (-20, 40))
-    """
-    span = high - low or abs(high) or 1.0
-    power = 10.0 ** floor(log10(span))
-    for step in (each * power for each in (10, 5, 2, 1, 0.5)):
-        first = floor(low / step + 1e-9) * step
-        last = ceil(high / step - 1e-9) * step
-        if last - first <= 2 * span:
-            break
-    return _shortest(first), _shortest(last)
-
-
-def years(first: int, last: int) -> tuple[int, int]:
-    """Widen an inclusive range of years to round bounds.
-
-    >>> years(1931, 2004), years(2024, 2024), years(2011, 2019)
-    ((1930, 2009), (2024, 2024), (2010, 2019))
-    """
-    span = last - first
-    step = 10 if span > 20 else 5 if span > 5 else 1
-    return first // step * step, (last // step + 1) * step - 1
-
-
-def _shortest(bound: float) -> float:
-    """Round a bound, and return it as an int if it is integral."""
-    bound = round(bound, DIGITS)
-    return int(bound) if bound == int(bound) else bound
 
 
 MIN_EVIDENCE = 5
@@ -369,7 +331,7 @@ def _numeric_keys(facts: ColumnFacts, numeric: NDArray[np.int64], label: bool) -
     steps = Steps.of(values, 0 if all_integers else digits, int(counts.sum())) if digits <= MAX_DECIMALS else None
     if steps is not None:
         is_rating_scale = 0 < (high - low) / steps.size < SCALE and rows_at_ends >= RARE
-        bounds = (_shortest(low), _shortest(high)) if is_rating_scale else (steps.from_(bounds[0]), bounds[1])
+        bounds = (shortest(low), shortest(high)) if is_rating_scale else (steps.from_(bounds[0]), bounds[1])
     return {
         "type": "whole number" if all_integers else "number",
         "range": [*bounds],

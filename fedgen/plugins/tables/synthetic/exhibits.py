@@ -10,12 +10,12 @@ import numpy as np
 from torch import Tensor
 
 from fedgen.contracts.method import EvalData
+from fedgen.data.round_ranges import round_bounds
 from fedgen.exhibits import Curve, Curves, Heatmap, ReportItem, Table, Text
 from fedgen.files.categories import MIN_CATEGORY_ROWS
 from fedgen.generative.labels import draw_labels
 from fedgen.parameters import Array
 from fedgen.plugins.tables.cells import cells_of
-from fedgen.plugins.tables.drafting.column_types import round_bounds
 from fedgen.plugins.tables.synthetic.lost_relations import WEAKEST, lost_relations, weakest_tested
 from fedgen.plugins.tables.synthetic.row_sampler import RowGenerator
 from fedgen.plugins.tables.synthetic.similarity import (
