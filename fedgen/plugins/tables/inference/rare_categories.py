@@ -31,7 +31,7 @@ def merge_rare(categories: Sequence[str], rows_by_cell: Mapping[str, int], empty
 
 def earlier_columns() -> dict[str, DeclaredColumn]:
     """Return the feature columns of the run or export in `model.weights`, if it has read a table."""
-    reader = earlier_input_reader()
+    reader: object = earlier_input_reader()
     reader = reader.inner if isinstance(reader, EncodedInputReader) else reader
     return {column.name: column for column in reader.columns} if isinstance(reader, TableForm) else {}
 
