@@ -26,6 +26,13 @@ OBJECT_DEFAULTS = {
 }
 """Keys that matter only if the model holds a pretrained one -> the setting that gives their earlier default."""
 
+UNSET_MEANT = {"data.split_seed": "experiment.seed", "aggregation.weights": '"samples"'}
+"""What the absence of these settings stood for before they got a derived default."""
+
+
+def _describe(key: str, value: object) -> str:
+    return f"{key} = {UNSET_MEANT[key] if value is None and key in UNSET_MEANT else format_value(value)}"
+
 
 def kept_default_warnings(
     stored: StoredRuns, planned: Sequence[PlannedRun], matched: Sequence[PlannedRun]
@@ -43,7 +50,7 @@ def kept_default_warnings(
         # An earlier reading mostly gives the same samples. The corrections warn of the stored runs that it affects.
         kept = {key: value for key, value in kept.items() if key not in (*OBJECT_DEFAULTS, *DATA_READER_KEYS)}
         kept |= of_objects if is_pretrained.get(model.name) else {}
-        counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
+        counts.update(_describe(key, value) for key, value in kept.items())
     return [
         Topic.LEGACY.warning(
             f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "

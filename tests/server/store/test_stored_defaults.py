@@ -37,3 +37,8 @@ def test_a_written_new_value_is_not_taken_for_the_default(tmp_path):
     experiment = experiment_of(tmp_path, DEFAULTS["gossip"] | {"gossip": {"seed_agreement": True}}, rounds=4)
     with pytest.raises(fedgen.SettingError, match=r"began with gossip\.seed_agreement = False"):
         fedgen.run(experiment, stored, resume=True, progress=False)
+
+
+def test_a_study_names_the_kept_default_as_it_can_be_written(tmp_path, caplog):
+    continue_study("by_size", DEFAULTS["by_size"], tmp_path)
+    assert 'keep aggregation.weights = "samples"' in caplog.text
