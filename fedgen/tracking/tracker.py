@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from typing import ClassVar
 
-from fedgen.basics.masking import mask_settings
+from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer, Plan

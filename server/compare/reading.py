@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import fmean
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.masking import mask_settings
+from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import find_files, is_file

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.basics.masking import line_of_key, mask_settings
+from fedgen.basics.sharing.masking import line_of_key, mask_settings
 from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
 from fedgen.custom.cuda_redirection import cuda_as_host

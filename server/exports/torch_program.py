@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.json_types import Json
-from fedgen.basics.masking import mask_settings
+from fedgen.basics.sharing.masking import mask_settings
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.objects import is_reference
 from fedgen.data.preparation import Preparation

@@ -15,8 +15,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from fedgen.basics.masking import mask_command_line
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.custom.analysis.job_environment import describes_job
 from fedgen.files.shared.outages import exists, status_of
 from fedgen.server.formatting import clip_text, join_words

@@ -6,7 +6,7 @@ import pytest
 
 import fedgen
 from fedgen import Experiment
-from fedgen.basics.masking import line_of_key, mask_command_line, mask_settings, mask_text
+from fedgen.basics.sharing.masking import line_of_key, mask_command_line, mask_settings, mask_text
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.tracking.tracker import settings
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import cast
 
 from fedgen import registry
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 from fedgen.clients.project.files import InputFile, hash_file
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom import objects

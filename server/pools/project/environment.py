@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 from fedgen.custom.analysis.job_environment import OF_MACHINE
 
 READS_ENVIRONMENT = re.compile(r"environ|getenv|expandvars")

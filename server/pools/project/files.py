@@ -13,8 +13,8 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
-from fedgen.basics import credentials
-from fedgen.basics.masking import line_of_key
+from fedgen.basics.sharing import credentials
+from fedgen.basics.sharing.masking import line_of_key
 from fedgen.clients.project.files import CONFIGURATION, OUTPUT
 from fedgen.custom.origin import is_user_code
 from fedgen.files.shared.outages import if_permitted, reading

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedgen.basics.credentials import is_credential, may_hold_credential
+from fedgen.basics.sharing.credentials import is_credential, may_hold_credential
 from fedgen.clients.project.variables import members_of
 from fedgen.custom.analysis.variable_hashes import is_user_module
 from fedgen.custom.bugs import suppress_unless_bug

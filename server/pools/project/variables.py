@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from types import CodeType, FunctionType
 from typing import Any
 
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 from fedgen.clients.project.option_tables import ATTRIBUTE
 from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of
 from fedgen.custom.analysis.reachable_code import Reach

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
-from fedgen.basics import credentials
 from fedgen.basics.context_variables import set_within
-from fedgen.basics.masking import mask_command_line
+from fedgen.basics.sharing import credentials
+from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.files.folders import data_folder
 from fedgen.files.shared.outages import if_permitted, is_file, is_folder, status_of

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import date
 from pathlib import PurePath
 
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 from fedgen.custom import objects
 from fedgen.custom.analysis.object_graph import ValueGraph
 from fedgen.custom.analysis.reachable_code import find_reach

@@ -136,7 +136,8 @@ def test_lost_digits_are_reported(tiny: Callable[..., Experiment], tmp_path: Pat
     )
     data = {"dataset": {"name": "table", "path": "table.csv"}, "clients": 5, "partition": "iid"}
     runtime = {"backend": "serial", "data_dir": str(tmp_path)}
-    [lost] = [note for note in notes(Federation(tiny(data=data, runtime=runtime))) if "digits" in note]
+    unscaled = tiny(data=data | {"standardise": False}, runtime=runtime)
+    [lost] = [note for note in notes(Federation(unscaled)) if "digits" in note]
     assert not missing(lost, "column 'seen'", "float32")
     assert not [
         note for note in notes(Federation(tiny(data=data | {"standardise": True}, runtime=runtime))) if "digits" in note

@@ -5,7 +5,7 @@ import pickle
 import pytest
 import torch
 
-from fedgen.basics.credentials import is_credential
+from fedgen.basics.sharing.credentials import is_credential
 from fedgen.clients.project.node_values import NodeValues
 
 

@@ -73,8 +73,9 @@ def test_the_same_split_and_other_samples_get_no_note(messages, tmp_path):
 def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages, tiny, data):
     earlier, now = (Federation(tiny(data=data, experiment={"seed": seed})) for seed in (3, 4))
     shared = len({*earlier.training_indices.tolist()} & {*now.validation_indices.tolist()})
-    assert f"trained on {shared} of this run's 16 validation samples" in messages(seed=4)
-    assert "data.split_seed = 3" in messages(seed=4)
+    assert f"trained on {shared} of this run's 16 validation samples" in messages(seed=4, split_seed=4)
+    assert "data.split_seed = 3" in messages(seed=4, split_seed=4)
+    assert (messages(seed=4) == "") == (messages.run.name == "classifier")  # weights pass on their split
     assert "local test samples" in messages(client_test=0.2)
 
 
@@ -130,7 +131,7 @@ def test_embeddings_are_recognised_under_another_factor(tiny, run_in, tmp_path):
 def test_an_export_is_checked_like_its_run(messages, tmp_path):
     exported = fedgen.export(messages.run, tmp_path / "exported")
     assert messages(exported) == ""
-    assert "validation samples" in messages(exported, seed=4)
+    assert "validation samples" in messages(exported, seed=4, split_seed=4)
 
 
 def test_data_that_cannot_be_read_again_are_a_note(messages, tmp_path):

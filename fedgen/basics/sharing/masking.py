@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fedgen.basics import credentials
+from fedgen.basics.sharing import credentials
 
 MASK = "***"
 

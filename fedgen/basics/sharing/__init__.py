@@ -1,0 +1,4 @@
+"""Keeps credentials out of what is shared.
+
+Read `credentials.py` first.
+"""
