@@ -193,7 +193,7 @@ NAMES = st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Z", "Cf"
 @given(st.data())
 def test_every_draft_reads_its_own_table(tmp_path: Path, data: st.DataObject) -> None:
     """All cells come back as the file has them, under any names; missing ones, and marks that the draft names as no
-    answer, may come back as nothing."""
+    answer, may come back as nothing, and texts of fewer than five rows come back as "other"."""
     kinds = data.draw(st.lists(st.sampled_from([*VALUES]), min_size=1, max_size=4))
     columns = {
         f"{data.draw(NAMES)}{place}": data.draw(st.lists(VALUES[kind], min_size=30, max_size=30))
@@ -214,7 +214,10 @@ def test_every_draft_reads_its_own_table(tmp_path: Path, data: st.DataObject) ->
     assert made.schema is not None
     assert made.places is not None
     table = cells_of(made.schema, made.x.numpy(), made.y.numpy())
-    for name, cells in columns.items():
+    for (name, cells), kind in zip(columns.items(), kinds, strict=True):
+        if kind == "texts":
+            read = [*map(read_alike, cells)]
+            cells = ["other" if cell and read.count(cell) < 5 else cell for cell in read]
         if name in table:
             back = file_cells(table[name])
             meant = [marks[name].get(reading(cells[place]), cells[place]) for place in made.places.numbers]
