@@ -476,7 +476,7 @@ def forget(folder: Path, *names: str):
     path = folder / "environment.json"
     environment = json.loads(path.read_text())
     new = {*names, "raw_r_squared", "table_client_order", "data.dataset.reading was 4", "data.dataset.reading was 5"}
-    new.add("data.standardise was false")
+    new |= {"data.dataset.reading was 6", "data.standardise was false"}
     for key in ("corrections", "changed_defaults"):
         environment[key] = [name for name in environment[key] if name not in new]
     path.write_text(json.dumps(environment))
@@ -487,7 +487,7 @@ def test_a_run_and_a_study_of_the_last_reading_keep_their_clients_and_metrics(ex
     write(names)
     keys = {"model": {"loss": nn.PoissonNLLLoss()}, "kind": "numbers"}
     script = experiment(**keys)
-    earlier = experiment(**keys, reading=script.data.dataset.params["reading"] - 1)
+    earlier = experiment(**keys, reading=5 if script.data.dataset.name == "table" else 4)
     as_stored = earlier.replace(model={"metrics": ["r_squared"]})
     assert script.model.metric_names == []
     fedgen.sweep(as_stored, out=tmp_path / "study", seeds=1, runs_at_once=1, progress=False)

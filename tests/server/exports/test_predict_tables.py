@@ -250,7 +250,8 @@ def test_numbers_are_in_the_unit_of_the_target(tiny: Tiny, folder: Path, tmp_pat
     path = write(folder / "costs.csv", [HEAD, *patients()])
     dataset = {"name": "table", "path": str(path), "kind": "numbers", "label": "cost", "ignore": ["ward", "seen"]}
     model = {"loss": "mean_squared_error", "metrics": ["absolute_error"]}
-    result = run(tiny(data={"dataset": dataset, "clients": 3}, model=model, federation={"cohort": 3}), tmp_path / "run")
+    data = {"dataset": dataset, "clients": 3, "standardise": False, "standardise_targets": False}
+    result = run(tiny(data=data, model=model, federation={"cohort": 3}), tmp_path / "run")
     rows = patients()[:4]
     found = result.predict(path)
     x = torch.tensor([[float(row[1]), float(row[3] == "yes")] for row in rows])
