@@ -42,7 +42,7 @@ BASE: dict[str, dict[str, Any]] = {
 
 def summing(rule: str = "mean", *wrappers: str, f: int = 0, **tables: dict[str, Any]) -> Experiment:
     section = {"rule": rule, "wrappers": [{"name": "delta_sum", "scale": SCALE}, *wrappers], "f": f}
-    base = {**BASE, "aggregation": section}
+    base = {**BASE, "aggregation": section, "gossip": BASE.get("gossip", {}) | {"seed_agreement": False}}
     return Experiment(**{name: base.get(name, {}) | tables.get(name, {}) for name in base | tables})
 
 

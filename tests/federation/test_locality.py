@@ -79,7 +79,7 @@ def experiment(training: dict[str, Any], mode: str) -> Experiment:
         training={
             "block": 1,
             "batch_size": 16,
-            **({"steps": 2, "engine": "sequential"} if declared.gradients else {}),
+            **({"steps": 2, "engine": "sequential"} if declared.traits.gradients else {}),
             **training,
         },
         federation={"mode": mode, "rounds": ROUNDS, **({"cohort": 3} if mode == "star" else {})},

@@ -90,7 +90,8 @@ def test_noise_that_protects_nothing_is_named(tiny: Callable[..., Experiment]) -
 def test_gossip_that_learns_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 3)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "data": {"clients": 20}}
-    result = run(Experiment(federation={"mode": "gossip", "rounds": 3}, **tables), tmp_path / "run")
+    apart = Experiment(federation={"mode": "gossip", "rounds": 3}, gossip={"seed_agreement": False}, **tables)
+    result = run(apart, tmp_path / "run")
     assert result.state == "degraded"
     assert "set gossip.seed_agreement = true" in (tmp_path / "run" / "events.jsonl").read_text()
 

@@ -29,7 +29,7 @@ def test_a_late_model_counts_in_the_next_round(tiny: Callable[..., Experiment], 
     """With a rate of next to 0 peers only mix. All messages are late: in round 0 nobody hears anybody, and in round 1
     each peer hears what its neighbours sent in round 0."""
     training = {"optimizer": {"lr": 1e-30}}
-    gossip = {"topology": "ring", "self_weight": 0.5}
+    gossip = {"topology": "ring", "self_weight": 0.5, "seed_agreement": False}
     tables: dict[str, Any] = {"training": training, "gossip": gossip, "data": {"clients": 6}}
     federation = Federation(tiny(**tables, federation={"mode": "gossip"}))
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(6)]).double()
