@@ -203,5 +203,5 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
     )
     sent = UploadSummary(*(record[name] for name in ("clients", "upload_bytes", "dense_bytes", "left_out", "privacy")))
     data = SimpleNamespace(classes=tuple(classes), domains=tuple(record["domains"]))
-    context = cast(ReportContext, SimpleNamespace(dataset=data, members=members))
+    context = cast(ReportContext, SimpleNamespace(dataset=data, members=members, shows_real_data=True))
     return [{"round": -1, "by": "method", **each.to_json()} for each in build_report_items(changes, sent, context)]
