@@ -53,7 +53,7 @@ def test_only_a_model_that_fits_its_training_samples_overfits(loss, has_learned,
     x = np.linspace(-1, 1, 400)
     y = 3 * x if has_learned else 6 + np.cos(40 * x)
     test = {"x_test": x[:, None].astype(np.float32), "y_test": -y if has_learned else y}
-    data = features(tmp_path, y_train=y, targets="numbers", **test)
+    data = features(tmp_path, y_train=y, targets="numbers", **test) | {"standardise_targets": False}
     model, lr = {"loss": loss, "metrics": ["r_squared"]}, 0.3 if has_learned else 0.01
     message = run_in(
         tiny(data=data, model=model, training={"optimizer": {"lr": lr}}, federation={"rounds": 10})
