@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 
-from fedgen.settings.choice import Choice
+if TYPE_CHECKING:  # reports read stored settings through this module, and need no pydantic
+    from fedgen.settings.choice import Choice
 
 WITH_KIND = ("table", "text", "tokenised")
 """The data sets that have the parameter."""

@@ -35,6 +35,7 @@ def visits(tiny: Callable[..., Experiment], tmp_path: Path) -> Callable[..., Exp
                 "dataset": {"name": "table", "path": "visits.csv"} | dataset,
                 "clients": clients,
                 "partition": partition,
+                "standardise": False,
             },
             runtime={"backend": "serial", "data_dir": str(tmp_path)},
         )
