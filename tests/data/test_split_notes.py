@@ -64,7 +64,7 @@ def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(w
     dataset, expected = write(tmp_path)
     pooled = fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "dirichlet"})
     assert "natural" in pooled_note(Federation(pooled))
-    natural = pooled.replace(data={"partition": "natural", "clients": 3})
+    natural = fedgen.Experiment(data={"dataset": dataset})
     federation = Federation(natural)
     assert [tests.tolist() for tests in federation.client_tests] == expected
     assert Topic.RANDOM_SPLIT not in map(topic_of, notes(federation))

@@ -8,6 +8,7 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.federation.real_data import reader_name
 from fedgen.settings.experiment import has_splits_as_keys
+from fedgen.settings.sections import DataSection
 
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
 """The built-in data sets that read the user's files."""
@@ -30,12 +31,15 @@ def pooled_note(federation: Federation) -> str:
     partition = federation.experiment.data.partition
     if federation.experiment.data.clients == 1:  # which asks for pooling
         return ""
-    if not dataset.is_per_client or partition.name in ("natural", "file"):
+    if dataset.is_per_client and partition.name not in ("natural", "file"):  # there is a data set for each client
+        remedy = "leave out data.partition and data.clients"
+    elif dataset.client is not None and partition == DataSection().partition:  # a lazy data set shows its owners late
+        remedy = f'set data.partition = "natural" and data.clients = {len(dataset.clients)}'
+    else:
         return ""
     return Topic.SPLIT.warning(
         f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
-        f"{partition.name!r} pools and divides it again; to keep these clients, leave out data.partition and "
-        "data.clients"
+        f"{partition.name!r} pools and divides it again; to keep these clients, {remedy}"
     )
 
 
