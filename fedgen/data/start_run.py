@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.context_variables import set_within
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader
@@ -22,14 +23,9 @@ from fedgen.files.shared.outages import is_file, read_utf8
 _WEIGHTS: ContextVar[str | None] = ContextVar("start_weights", default=None)
 
 
-@contextmanager
-def starting_from(weights: str | None) -> Iterator[None]:
+def starting_from(weights: str | None) -> AbstractContextManager[object]:
     """Let the data sets that are read in this block find the `earlier_input_reader` of these weights."""
-    token = _WEIGHTS.set(weights)
-    try:
-        yield
-    finally:
-        _WEIGHTS.reset(token)
+    return set_within(_WEIGHTS, weights)
 
 
 def earlier_input_reader() -> InputReader | None:
