@@ -38,15 +38,17 @@ def per_cent(share: float | None) -> str:
 
 
 def sample_rows(generator: Result) -> list[tuple[str, str, str]]:
-    """Return the name of each class, with a strip of real and one of generated images."""
-    data = load_data(settings_of(generator))
+    """Return the name of each class, with a strip of real images if these may be shown, and one of generated images."""
+    experiment = settings_of(generator)
+    shows_real = experiment.data.dataset.name == "domains:Domain" or experiment.tracking.show_real_data
+    data = load_data(experiment)
     trained = load_generator(generator.folder)
     rows = []
     for label, name in enumerate(data.classes[:MOST_CLASSES]):
         real = data.x[(data.y == label).nonzero().flatten()[:REAL]]
         real = real if data.scaling is None else data.scaling.restored(real)
         generated = trained.sample(GENERATED, name, seed=label).x
-        rows.append((name, image_strip(real.numpy()) if len(real) else "", image_strip(generated)))
+        rows.append((name, image_strip(real.numpy()) if shows_real and len(real) else "", image_strip(generated)))
     return rows
 
 

@@ -200,7 +200,7 @@ def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights
     }
     assert all(f"<td>{name}</td><td>{100 * value:.1f} %" in page for name, value in rows.items())
     assert all(f"<td>{escape(name)}</td>" in page for name in CLASSES)
-    assert page.count("data:image/png") == 2 * len(CLASSES)
+    assert page.count("data:image/png") == len(CLASSES)  # generated images, and none of the user's
     honest = np.mean([record.aggregation["honest"] for record in results["classifier"].records])
     assert f"mean weight of {honest:.2f}" in page
     assert all(each.message[1:] in unescape(page) for each in results.values())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from math import ceil, floor
 
 from fedgen.basics.arrays import Array
@@ -17,11 +16,9 @@ EPOCH_YEAR = 2000
 """Dates are encoded as years since the start of this one."""
 
 
-def coarse_summaries(
-    schema: Schema, x: Array, labels: Array, kept_codes: Mapping[str, Sequence[str]]
-) -> list[ColumnSummary]:
+def coarse_summaries(schema: Schema, x: Array, labels: Array) -> list[ColumnSummary]:
     """Summarise each column like `summaries`, but without the value of any single row."""
-    return summaries(schema, x, labels, kept_codes, format_range=rounded_span, min_rows=MIN_CATEGORY_ROWS)
+    return summaries(schema, x, labels, format_range=rounded_span, min_rows=MIN_CATEGORY_ROWS)
 
 
 def rounded_span(column: Column, low: float, high: float) -> str:

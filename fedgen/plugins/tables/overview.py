@@ -67,7 +67,9 @@ def _summary(column: Column, x: Array, labels: Array, format_range: RangeFormat,
     if column.filling is not None and column.filling.cells:
         value = column.filling.value
         shown = f"{100 * value:.0f} % {column.categories[1]}" if column.categories else span(column, value, value)
-        becomes += f", missing values are imputed with the {column.filling.by}, {shown}"
+        becomes += f", missing values are imputed with the {column.filling.by}"
+        if column.filling.by == "mean" or not min_rows:  # a median is the value of one row
+            becomes += f", {shown}"
 
     # A column without categories is summarised by its range.
     if not column.categories:

@@ -68,7 +68,7 @@ def dataset_of(
         lost_owners=lost,
         schema=replace(rows.schema, form=table.form()),
         overview=tuple(summaries(rows.schema, rows.x, rows.labels, table.kept_codes)),
-        coarse_overview=tuple(coarse_summaries(rows.schema, rows.x, rows.labels, table.kept_codes)),
+        coarse_overview=tuple(coarse_summaries(rows.schema, rows.x, rows.labels)),
         remarks=(*remarks, *table.remarks),
         places=Places(rows.file_rows[~test], total, is_random),
         test_owner=None

@@ -127,3 +127,20 @@ def test_an_earlier_run_and_its_successors_keep_their_features_and_warn(tmp_path
 def test_an_earlier_run_without_rare_categories_gets_no_warning(tmp_path):
     run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES[5:]), tmp_path / "run", reading=6)
     assert not export(run, tmp_path / "export")
+
+
+def test_the_comments_of_a_draft_quote_no_cell(tmp_path):
+    dose = ["ask Dr Okafor", *range(99)]
+    pressure = [f"{117 + row}/{61 + row}" for row in range(100)]
+    text = str(draft_schema(write(tmp_path / "a.csv", dose=dose, pressure=pressure), "ill"))
+    assert "not numbers" in text
+    assert "one number in each cell" in text
+    assert "Okafor" not in text
+    assert "117/61" not in text
+
+
+def test_a_reports_overview_has_no_median_as_that_is_a_cell(tmp_path):
+    table = write(tmp_path / "a.csv", income=["", *[31_417] * 60, *range(100, 139)])
+    dataset = OwnTable(path=str(table), label="ill", missing="median").load(tmp_path)
+    assert "median, 31417" in dataset.overview[0].becomes
+    assert dataset.coarse_overview[0].becomes.endswith("imputed with the median")

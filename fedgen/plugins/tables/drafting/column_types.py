@@ -256,16 +256,15 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
     numeric = np.flatnonzero(~np.isnan(facts.cells.numbers))
     is_categorical = facts.kind or (label and len(known) <= FEW)
     if len(numeric) >= MIN_NUMERIC_FRACTION * len(known) and not is_categorical:
-        non_number = "" if len(numeric) == len(known) else next(name for name in known if not number(name))
-        remarks = f"; {non_number!r} is not a number, correct it" if non_number else ""
+        remarks = "" if len(numeric) == len(known) else "; correct the cells that are not numbers, which a run names"
         keys = _numeric_keys(facts, numeric, label)
         if keys["type"] == "whole number" and len(known) >= MIN_IDENTIFIERS and facts.cells.counts.max() == 1:
             remarks += '; all are different: if they identify individuals, set type = "identifier"'
         return keys, f"from {facts.rows}{remarks}"
 
     # Numbers in a notation that cannot be used are left out, rather than taken for categories.
-    if len(known) > FEW and (forms := find_unusable_numbers(known)):
-        return {"type": "text"}, f"left out: {forms[1]!r}, {forms[0]}"
+    if len(known) > FEW and find_unusable_numbers(known):
+        return {"type": "text"}, "left out: write one number in each cell, and all in the same unit"
 
     # Yes or no. The schema names the two spellings unless they are the default ones.
     distinct = {*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known
