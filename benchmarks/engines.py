@@ -7,8 +7,8 @@ core. Systems run one after another; passes repeat the whole table, so that a di
 only. The measured time is CPU time of the process for the choice of the cohort, training, aggregation and server update
 (with fedgen also its logs), without evaluation and checkpoints. Other systems get shuffled batches as tensors. Flower
 is measured twice: its simulation on Ray (CPU time of all processes, fewer rounds), and its ClientApp and strategy with
-messages in memory, which is faster. --setup makes the environment of the other systems, benchmarks/.peers, with
-fedgen's versions of torch, flwr and Ray.
+messages in memory, which is faster. The compiled JAX loop is a limit, and no peer. --setup makes the environment of the
+other systems, benchmarks/.peers, with fedgen's versions of torch, flwr and Ray.
 """
 
 from __future__ import annotations
@@ -49,13 +49,14 @@ COMMAND = "python -m benchmarks.engines"
 DEPENDENCIES = [
     "numpy", "scipy", "scikit-learn", "pandas", "matplotlib", "seaborn", "pillow", "pynvml", "tqdm", "munch",
     "multiprocess", "dill", "networkx", "pyparsing", "rich", "packaging<26",
-    "dp-accounting>=0.4,<0.6", "prv-accountant>=0.2,<0.3",
+    "dp-accounting>=0.4,<0.6", "prv-accountant>=0.2,<0.3", "jax==0.10.2", "dm-haiku", "optax", "msgpack", "requests",
 ]  # fmt: skip
 PEERS_OWN = [
-    "pfl==0.6.0", "fedlab==1.3.0", "byzfl==0.0.11", "byzpy==0.1.4", "torchvision==0.28.0",
+    "pfl==0.6.0", "fedlab==1.3.0", "byzfl==0.0.11", "byzpy==0.1.4", "fedjax==0.0.17", "torchvision==0.28.0",
 ]  # fmt: skip
 
 ENGINES = ("stacked", "sequential", "vmap", *(() if missing() else ("native",)))
+LIMIT = "compiled JAX loop"
 LR, WARMUP, REPEATS = 0.1, 5, 5
 
 
@@ -150,7 +151,7 @@ class System:
     slow: bool = False
 
     def fits(self, case: str) -> bool:
-        return self.engine != "native" or CASES[case].model == "mlp"
+        return CASES[case].model == "mlp" or (self.engine != "native" and self.title != LIMIT)
 
     def measure(self, case: str, work: Path) -> dict[str, Any]:
         """The result that its process prints."""
@@ -170,8 +171,10 @@ def peers(folder: Path) -> list[System]:
         System("pfl-research", python, (f"{home}pfl",)),
         System("FedLab", python, (f"{home}fedlab",)),
         System("ByzFL", python, (f"{home}byzfl",)),
+        System("FedJAX", python, (f"{home}fedjax",)),
         System("Flower, in memory", python, (f"{home}flower",)),
         System("Flower, simulation on Ray", python, (f"{home}flower", "ray"), slow=True),
+        System(LIMIT, python, (f"{home}jax_loop",)),
     ]
 
 
@@ -242,9 +245,10 @@ def report(results: Results, cases: list[str], chosen: dict[str, str]) -> str:
 
 
 def share(results: Results, engine: str, case: str, chosen: str) -> str:
-    """Rate of an engine divided by that of the fastest other system."""
-    rivals = [rate(results, name, each) for name, each in results if each == case and not name.startswith("fedgen")]
-    own = rate(results, f"fedgen, {engine}", case)
+    """Median rate of an engine divided by that of the fastest peer."""
+    names = [name for name, each in results if each == case and not name.startswith(("fedgen", LIMIT))]
+    rivals = [rate(results, name, case, median) for name in names]
+    own = rate(results, f"fedgen, {engine}", case, median)
     if isnan(own) or not rivals:
         return "–"
     return f"**{own / max(rivals):.1f}**" if engine == chosen else f"{own / max(rivals):.1f}"
