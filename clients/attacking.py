@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -14,13 +15,15 @@ from fedgen.aggregation.admission import (
     HonestMean,
     as_sent,
 )
+from fedgen.attacks.base import ToUpdates
 from fedgen.basics.used_settings import mark_used
+from fedgen.clients.compressing import OverwriteRows
 from fedgen.contracts import Attack, AttackContext, Block, Context, Rows, Update
 from fedgen.custom.return_checks import check_return_type
 from fedgen.errors import FedgenError
 from fedgen.federation.components import Components
 from fedgen.parameters import Layout, Tensors
-from fedgen.rows import LocalRows
+from fedgen.rows import LocalRows, Select
 from fedgen.wire import Malformed, decode, encode
 
 
@@ -49,10 +52,26 @@ def build_attack_context(
     )
 
 
-def apply_attack(components: Components, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-    """Return the rows, the weights and the attack's memory after the attack."""
-    result = components.attack.corrupt(updates, attack_context)
-    return check_attack_result(components, result, attack_context)
+def apply_attack(
+    components: Components, rows: Rows, attack_context: AttackContext, uncompressed: Callable[[], Rows] | None = None
+) -> tuple[Rows, Tensor, Tensors]:
+    """Return the rows, the weights and the attack's memory after the attack.
+
+    If the rows are models and `byzantine.acts_on` is "update", the attack gets their changes as a server's would, with
+    the attackers' mean model as the global one. Compressed models lag behind, so the changes are `uncompressed` ones.
+    """
+    start = attack_context.start
+    if start is None or components.experiment.byzantine.acts_on == "model":
+        return check_attack_result(components, components.attack.corrupt(rows, attack_context), attack_context)
+    attackers = attack_context.byzantine.nonzero().flatten()
+    own_start = start[attackers]
+    context = replace(attack_context.context, reference=own_start.mean(0))
+    updates = (uncompressed() if uncompressed else rows).map(ToUpdates(start))
+    crafted, weights, memory = apply_attack(components, updates, replace(attack_context, context=context, start=None))
+    if crafted is not updates:
+        own_updates = crafted.map(Select(attack_context.byzantine)).collect()
+        rows = rows.map(OverwriteRows(attackers, own_start + own_updates.to(own_start.device)))
+    return rows, weights, memory
 
 
 def check_attack_result(

@@ -177,6 +177,7 @@ HISTORY: tuple[SettingChange, ...] = (
         "0.10", "training.auto_schedule", before=None, now="name", where=conditions.may_measure_rate_of_adapters
     ),
     Since("0.10", "dataset.encoding", of=("chat", "corpus", "table", *LABELLED_TEXTS), before=None),
+    Since("0.10", "byzantine.acts_on", before="model"),
 )
 """All changes, oldest first."""
 

@@ -115,6 +115,7 @@ RULES = {
     ),
     "learned weights of a sampled cohort": case(rule("learned_weights"), attacked(SEARCHED_ALIE), in_ci=""),
     "gradient ascent in gossip": case(GOSSIP, rule("median"), attacked("gradient_ascent"), in_ci="ray"),
+    "attack on the updates of peers": case(GOSSIP, attacked("poisoned_fl", acts_on="update"), in_ci="ray"),
     "gradient ascent on each inbox": case(
         EVENTS, rule("median"), attacked("gradient_ascent", per_neighbour=True), in_ci=""
     ),

@@ -2,15 +2,15 @@
 
 Of the N peers, n have trained in this round, and k of these are attackers. A message has d values.
 
-In gossip, every attack acts on the sent model, or with `byzantine.per_neighbour` on its difference from the receiver's.
-Attacks such as `sign_flip`, `scaling` and `gaussian` therefore scale or replace the model instead of the update, and
-those such as `ipm`, `drift` and `veiled` push against the mean model. Only a backdoor's `boost` scales the update.
+By default, an attack in gossip acts on the sent model. Attacks such as `sign_flip`, `scaling` and `gaussian` then scale
+or replace the model instead of the update, and those such as `ipm`, `drift` and `veiled` push against the mean model.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -41,7 +41,7 @@ def attack_all_messages(
     original = trained.sent
 
     # 1. The attack sees the n messages, and returns all of them.
-    new_messages, claimed_weights, memory = _run_attack(session, layout, start_models, original, peers, gradients)
+    new_messages, claimed_weights, memory = _run_attack(session, layout, start_models, trained, peers, gradients)
 
     # 2. The honest messages have passed through compression already. Those that the attack has changed do so now.
     compressed = _compress_crafted(session, layout, start_models, original, peers, new_messages)
@@ -64,7 +64,7 @@ def _run_attack(
     session: Session,
     layout: Layout,
     start_models: Tensor,
-    original: Messages,
+    trained: PeersAfterTraining,
     peers: Tensor,
     gradients: Mapping[int, Tensor],
 ) -> tuple[Tensor, Tensor, Tensors]:
@@ -78,14 +78,15 @@ def _run_attack(
     attack_context = build_attack_context(
         federation,
         rule_context,
-        torch.from_numpy(original.weights)[peers],
+        torch.from_numpy(trained.sent.weights)[peers],
         memory=run_state.attack_memory,
         start=models_as_messages(storage, start_models, peers, layout.size),
         gradients=gradients,
     )
     warn_if_disarmed(session, attack_context.byzantine)
-    honest_rows = storage.to_rows(original.models, peers)
-    attacked_rows, claimed_weights, memory = apply_attack(federation, honest_rows, attack_context)
+    honest_rows = storage.to_rows(trained.sent.models, peers)
+    uncompressed = partial(storage.to_rows, trained.own_models, peers)
+    attacked_rows, claimed_weights, memory = apply_attack(federation, honest_rows, attack_context, uncompressed)
     rounded_rows = attacked_rows.map(AsSent(layout.dtype))
     return storage.to_table(rounded_rows, peers), claimed_weights, memory
 

@@ -116,7 +116,7 @@ def _settings_by_case(
     attackers = dict(threat.settings)
     # In gossip, attackers tailor their model to each neighbour. SPSA floods messages instead, which must be equal.
     if experiment.merges_models:
-        attackers["byzantine.per_neighbour"] = True
+        attackers["byzantine.per_neighbour"] = experiment.byzantine.acts_on == "model"
     attack_settings = {name: {"byzantine.attack": attack, **attackers} for name, attack in attacks.items()}
     for rule, defence in defences.items():
         settings[rule, NO_ATTACK] = defence | no_attack
