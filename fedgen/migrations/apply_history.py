@@ -262,5 +262,5 @@ def historical_notes(tables: Tables) -> Iterator[str]:
         if isinstance(history.since, Historical) and not setting.equals(history.default):
             yield (
                 f"{setting.path} = {format_value(setting.value)} repeats the behaviour of an earlier version "
-                "(see docs/upgrading.md); leave it out of new experiments"
+                "(see CHANGELOG.md); leave it out of new experiments"
             )

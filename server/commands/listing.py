@@ -116,7 +116,7 @@ def _words(node: Schema, schema: Schema) -> str:
         return _words(schema["$defs"][node["$ref"].rpartition("/")[2]], schema)
     values = [node["const"]] if "const" in node else node.get("enum")
     if values:
-        current = (value for value in values if value != "legacy")  # docs/upgrading.md explains that one
+        current = (value for value in values if value != "legacy")  # only earlier runs have that one
         return " or ".join(f"`{_toml(value)}`" for value in current)
     kind = node.get("type", "")
     bounds = ", ".join(words.format(node[key]) for key, words in _BOUNDS.items() if key in node)

@@ -253,17 +253,6 @@ def configuration_index() -> str:
     return "\n".join(rows) + "\n"
 
 
-def unexplained_historical_table() -> str:
-    """The settings for earlier runs, without those that the sections on the versions already explain.
-
-    The rows of `reading` stay, because its values differ between the readers.
-    """
-    sections = TABLE.sub("", (ROOT / "docs/upgrading.md").read_text())
-    explained = set(re.findall(r"(\w+) = ", sections)) - {"reading"}
-    rows = historical_table().splitlines(keepends=True)
-    return "".join(row for row in rows if row.split("|")[2].strip(" `") not in explained)
-
-
 def reference_lists() -> str:
     """The sources of the components. A paper that is cited again keeps its authors, link and year."""
     cited: set[str] = set()
@@ -286,7 +275,7 @@ TABLES = {
     },
     ROOT / "docs/reference/python.md": name_table,
     ROOT / "docs/references.md": reference_lists,
-    ROOT / "docs/upgrading.md": unexplained_historical_table,
+    ROOT / "docs/reference/earlier-settings.md": historical_table,
 }
 """Documents with a table of what the code has."""
 
