@@ -149,3 +149,12 @@ def test_a_key_that_an_older_file_lacks_has_its_default() -> None:
 def test_a_component_without_parameters_equals_its_name() -> None:
     assert as_hashable({"name": "mean"}) == as_hashable("mean")
     assert as_hashable({"name": "mean", "f": 1}) != as_hashable("mean")
+
+
+@pytest.mark.parametrize(("names", "is_shown"), [("abc", False), ("aab", True), ("aaa", True)])
+def test_a_revision_is_shown_unless_it_follows_from_the_name(names: str, is_shown: bool) -> None:
+    sources = [{"name": f"owner/{name}", "revision": str(number)} for number, name in enumerate(names)]
+    encoders = [{"name": "encoded", "encoder": each["name"], "revision": each["revision"]} for each in sources]
+    for datasets in (sources, encoders, [{"name": "encoded", "dataset": each} for each in sources]):
+        columns = differing([{"data": {"dataset": each}} for each in datasets])
+        assert ("revision" in str(columns)) == is_shown
