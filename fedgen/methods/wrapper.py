@@ -21,6 +21,7 @@ from fedgen.parameters import Layout, Tensors
     "notes",
     "personalised_models",
     "prepare_samples",
+    "generated_bytes",
     "spent",
     "planned",
     "log",

@@ -49,6 +49,7 @@ class Use(Enum):
     """What memory is used for."""
 
     DATA = "data set"
+    GENERATED = "generated samples"
     WEIGHTS = "model and server"
     ACTIVATIONS = "activations"
     GRAPHS = "CUDA graphs"
@@ -138,7 +139,8 @@ class WorkerMemory:
         weight_bytes = (1 + has_working_row) * self._model_bytes + (self.passes.frozen_bytes if self.passes else 0)
         is_uploaded = self._on_gpu and not reads_on_demand(federation.data.x)
         data_bytes = federation.data.dataset_bytes if is_uploaded else 0
-        return _parts(data=data_bytes, weights=weight_bytes, graphs=self._graph_bytes())
+        generated_bytes = federation.method.generated_bytes(federation.counts, self._block_clients)
+        return _parts(data=data_bytes, generated=generated_bytes, weights=weight_bytes, graphs=self._graph_bytes())
 
     def _graph_bytes(self) -> int:
         """Clients with different numbers of samples leave a block one by one, which gives its steps further shapes."""

@@ -169,10 +169,12 @@ def _remedies(use: Use, federation: Federation, workers: int, place: str) -> lis
     other_transport = ['set runtime.transport = "object_store"'] if is_collective else []
     on_ray = ['set runtime.backend = "ray"'] if place == "GPU" and not workers else []
     off_gpu = other_transport + on_ray if place == "GPU" else []
+    smaller_block = ["lower training.block"] if int(experiment.training.block) > 1 else []
     return {
         Use.WEIGHTS: [SMALLER_MODEL, *off_gpu],
-        Use.BLOCK: ["lower training.block"] if int(experiment.training.block) > 1 else [],
-        Use.NOISE: ["lower training.block"] if int(experiment.training.block) > 1 else [],
+        Use.GENERATED: smaller_block,
+        Use.BLOCK: smaller_block,
+        Use.NOISE: smaller_block,
         Use.SUMS: [*more_workers, fewer, *off_gpu],
         Use.UPDATES: [*more_workers, fewer, *off_gpu],
         Use.GATHERED: [fewer, *off_gpu],

@@ -7,6 +7,7 @@ from small_runs import CLASS_COUNTS, CLIENTS, DATA, assert_close, final_state, s
 
 from fedgen.federation import Federation
 from fedgen.geometry.statistics import statistics_of
+from fedgen.server.memory_plan.round_memory import Use, WorkerMemory, assumed_broadcast
 
 MINIMUM_COUNT = 3
 IS_SENT = CLASS_COUNTS >= MINIMUM_COUNT
@@ -164,3 +165,11 @@ def test_each_client_draws_other_samples_with_the_pooled_covariance(state_with):
         assert_close(whitened @ whitened.T / 10_000, np.eye(4), atol=0.06)
     other_x, other_y = augment(federation, state, 5)
     assert not np.allclose(x[y == 2], other_x[other_y == 2]), "neither client has real samples of class 2"
+
+
+@pytest.mark.parametrize(("rounds", "copies"), [(0, 0), (1, 2)])
+def test_the_memory_plan_has_the_generated_samples_and_their_padded_copy(rounds, copies):
+    experiment = ggeur_experiment(target=1000, mode="centred").replace(federation={"rounds": rounds, "cohort": 1.0})
+    federation = Federation(experiment)
+    planned = WorkerMemory(federation, {}, assumed_broadcast(federation), workers=0).device()
+    assert planned[Use.GENERATED] == copies * CLIENTS * 3 * 1000 * 4 * 4  # three classes, four float32 features
