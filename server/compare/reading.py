@@ -88,7 +88,8 @@ def study_in(folders: Sequence[Path]) -> Index | None:
         return None
     runs = {name: point for part in parts for name, point in part.runs.items()}
     other_labels = {name: labels for part in parts for name, labels in part.other_labels.items()}
-    return replace(parts[0], runs=runs, other_labels=other_labels)
+    roles = {name: each for part in parts for name, each in part.roles.items()}
+    return replace(parts[0], runs=runs, other_labels=other_labels, roles=roles)
 
 
 def _are_parts_of_one_sweep(one: Index, other: Index) -> bool:

@@ -1,21 +1,34 @@
-"""`fedgen.check` and `fedgen.load_data`, for scripts that prepare several runs."""
+"""`fedgen.check` and `fedgen.load_data`, for scripts that prepare several runs, and the steps of `--check`."""
 
 from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
+from fedgen.data.hub_models import without_loading_large_models
+from fedgen.federation import Federation
 from fedgen.federation.defaults.hub_revisions import pin_revisions
+from fedgen.federation.defaults.resolve_auto import coordinates_on_host
+from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.notes.order_notes import RETURNED_ORDERS
 from fedgen.federation.samples import load_dataset
 from fedgen.files.shared.outages import unavailable_as_setting_error
+from fedgen.machine.device import device_of, has_gpu
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
-from fedgen.server.pools.project.snapshot import snapshot_for
+from fedgen.server.pools.project.snapshot import project_of_run, snapshot_for
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.run.coordinator import preparing_on_worker
+from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.loop_choice import check_federation, deployment_of
 from fedgen.server.run.resuming.given_objects import register_objects
+from fedgen.server.screen.run_view import view_for
+from fedgen.server.screen.view_base import show_progress
 from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.settings.experiment import Experiment
 
@@ -67,3 +80,26 @@ def check(experiment: Experiment) -> None:
     for note in deployment_of(experiment, begins=True).notes(federation):
         if isinstance(note, WarningNote):
             log_warning(note)
+
+
+@contextmanager
+def trial_federation(experiment: Experiment, search_path: tuple[str, ...]) -> Iterator[tuple[Federation, Deployment]]:
+    """Build and check the federation of a new run, without needing its GPU or loading a large model."""
+    tries_engines = experiment.training.engine not in ("auto", "sequential") or experiment.privacy.per_sample
+    project = project_of_run(experiment, search_path, uses_cluster(experiment))
+    with restoring_torch_settings(), nullcontext() if tries_engines else without_loading_large_models(), project:
+        make: Callable[[Experiment], Federation] = Federation
+        if is_pretrained(experiment.model) or (experiment.training.on_gpu and not has_gpu(experiment.training.device)):
+            make = partial(Federation, on_host=True)
+        deployment = deployment_of(experiment, begins=True)
+        experiment, make = deployment.plan(experiment, make)
+        # stdout is for the result of the check.
+        with view_for(sys.stdout, json=True) as view, show_progress([view]), preparing_on_worker(experiment):
+            federation = check_federation(experiment, begins=True, make=make)
+        yield federation, deployment
+
+
+def check_device(experiment: Experiment) -> None:
+    """Raise SettingError if this machine lacks the device that it needs for the run."""
+    if not coordinates_on_host(experiment):
+        device_of(experiment.training.device)

@@ -15,6 +15,9 @@ from fedgen.basics.json_types import Table
 from fedgen.files.reading_day import reading_day
 from fedgen.files.shared.ownership import check_owner, current_claims
 from fedgen.machine.device import chosen_gpu, device_name
+from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.runs import without_dropped_runs
+from fedgen.server.compare.selection.choose import select_on_validation
 from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.pool import Interrupt
@@ -36,12 +39,12 @@ from fedgen.server.study.execution.process_loop import RunJob
 from fedgen.server.study.execution.project import StudyProject
 from fedgen.server.study.execution.run_pool import RunPool
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
-from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.planning.plan import PlannedRun, count_executed_runs
 from fedgen.server.study.planning.sweep_settings import SelectSection
 from fedgen.server.study.progress import show_message
 from fedgen.server.study.reuse.earlier_runs import begun_folders, is_done, was_continued, with_rounds
 from fedgen.server.study.reuse.hub_revisions import HubRevisions
-from fedgen.server.study.reuse.index import with_final_runs
+from fedgen.server.study.reuse.index import with_final_runs, without_waiting_runs
 from fedgen.server.study.study import Study
 from fedgen.settings.experiment import with_reading_day, with_values
 
@@ -109,7 +112,10 @@ class StudyRunner:
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
         has_attacks = any(run.experiment.byzantine.clients for run in runs)
-        self._warnings = LiveWarnings(len(runs), is_tuned=index.select is not None, has_attacks=has_attacks)
+        self._waiting = {run.name for run in runs if run.waits_for_selection}
+        self._warnings = LiveWarnings(
+            count_executed_runs(runs), is_tuned=index.select is not None, has_attacks=has_attacks
+        )
         self._hub_revisions = HubRevisions(index, runs)
 
     @lazy_property
@@ -125,18 +131,37 @@ class StudyRunner:
         return min(days, default=reading_day().isoformat())
 
     def run_study(self, name: str, selection: SelectSection | None, final_runs: Mapping[str, PlannedRun]) -> None:
-        """Execute the runs that are not done. Then bring the best ones on validation data to `selection.rounds`."""
+        """Execute the runs that are not done. The winners then run outside `selection.at`, and up to its `rounds`."""
         folder = self.index.folder
-        self.index.write()
-        # A run that an earlier selection has continued is already past the planned rounds.
-        pending = [run for run in self.runs if not is_done(folder, run) and not was_continued(folder, run)]
-        self._execute(name, self.runs, pending)
+        self._execute_missing(name, [run for run in self.runs if run.name not in self._waiting])
+        if self._waiting and not self.interrupt.requested:
+            runs_of_winners = self._find_runs_of_winners()
+            self._waiting -= {run.name for run in runs_of_winners}
+            self._execute_missing("chosen settings", runs_of_winners)
         if selection and selection.rounds and not self.interrupt.requested:
             chosen = self._plan_chosen_runs(selection.on, selection.rounds, final_runs)
             self._execute("chosen runs", chosen, pending=[run for run in chosen if not is_done(folder, run)])
         # This command has tried the runs in `index.asked` again, so their earlier refusals no longer hold.
         refused_earlier = {run: reason for run, reason in self.index.refused.items() if run not in self.index.asked}
-        replace(self.index, refused=refused_earlier | self.refused).write()
+        self.index = replace(self.index, refused=refused_earlier | self.refused)
+        self._write_index()
+
+    def _write_index(self) -> None:
+        without_waiting_runs(self.index, self._waiting).write()
+
+    def _execute_missing(self, title: str, runs: Sequence[PlannedRun]) -> None:
+        self._write_index()
+        folder = self.index.folder
+        # A run that an earlier selection has continued is already past the planned rounds.
+        self._execute(title, runs, [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)])
+
+    def _find_runs_of_winners(self) -> list[PlannedRun]:
+        """Return the waiting runs of the candidates whose trials were best."""
+        folder = self.index.folder
+        selection = select_on_validation(Index.read(folder), without_dropped_runs(read_runs([folder])))
+        winners = selection.winners if selection else ()
+        waiting = [run for run in self.runs if run.name in self._waiting]
+        return [run for run in waiting if any(role.candidate in winners for role in run.roles)]
 
     def _plan_chosen_runs(self, metric: str, rounds: int, final_runs: Mapping[str, PlannedRun]) -> list[PlannedRun]:
         """Return the selected runs with all their rounds: continued, or as the new run in `final_runs`."""
@@ -153,7 +178,7 @@ class StudyRunner:
         }
         self.experiments |= {run.name: run.experiment for run in restarted.values()}
         self.index = with_final_runs(self.index, restarted)
-        self.index.write()
+        self._write_index()
         return [restarted.get(run.name) or with_rounds(run, rounds) for run in chosen]
 
     def _execute(self, title: str, runs: Sequence[PlannedRun], pending: Sequence[PlannedRun]) -> None:

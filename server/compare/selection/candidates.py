@@ -13,18 +13,23 @@ from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.runs import Run
 from fedgen.server.early_stopping import deciding
+from fedgen.server.store.stored_run import Role
 
 
 @dataclass(frozen=True, eq=False)
 class Candidate:
-    """Runs that differ only in their seed.
+    """Runs that differ only in their seed, or in the settings of `select.at`.
 
     Attributes:
         scores: The validation metric of each seed that has it, negated if necessary so that higher is better.
+        elsewhere: Its runs outside `select.at`, which have no influence on the selection.
+        number: That of its `Role`.
     """
 
     runs: Sequence[Run]
     scores: Mapping[int, float]
+    elsewhere: Sequence[Run] = ()
+    number: int | None = None
 
     @property
     def has_failed_seed(self) -> bool:
@@ -56,7 +61,7 @@ class Comparison:
     def chosen_runs(self) -> list[Run]:
         """The runs of the winner, or all runs if there is none."""
         chosen = self.candidates if self.winner is None else [self.winner]
-        return [run for candidate in chosen for run in candidate.runs]
+        return [run for candidate in chosen for run in (*candidate.runs, *candidate.elsewhere)]
 
 
 class SplitSetting(NamedTuple):
@@ -86,6 +91,20 @@ def compare_candidates(runs: Sequence[Run], on: str, over: Collection[str]) -> l
     for group in _group_by_part(runs, over, "compared"):
         runs_by_candidate = _group_by_part(group, over, "tuned")
         candidates = [Candidate(seeds, _scores(seeds, on, lower_is_better)) for seeds in runs_by_candidate]
+        comparisons.append(_compare(candidates))
+    return comparisons
+
+
+def compare_trials(roles: Sequence[tuple[Run, Role]], on: str) -> list[Comparison]:
+    """Compare the candidates of each group of `select.at` by the metric `on` of their trials."""
+    lower_is_better = next(run.directions[on] for run, _ in roles if on in run.directions)
+    comparisons = []
+    for group in group_by(roles, lambda pair: pair[1].group).values():
+        candidates = []
+        for number, pairs in group_by(group, lambda pair: pair[1].candidate).items():
+            trials = [run for run, role in pairs if role.is_trial]
+            elsewhere = [run for run, role in pairs if not role.is_trial]
+            candidates.append(Candidate(trials, _scores(trials, on, lower_is_better), elsewhere, number))
         comparisons.append(_compare(candidates))
     return comparisons
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
-from fedgen.server.compare.differences import is_within
+from fedgen.server.compare.differences import SEED, is_within
 from fedgen.server.compare.labels import (
     LABEL,
     column_headings,
@@ -36,16 +36,24 @@ FAILED = "A candidate with a failed seed was left out"
 
 
 class ChoiceText:
-    """Words the `comparisons` of `runs`, which select the settings `over` by the metric `on`.
+    """Words the `comparisons` of `runs`, which select the settings `over` by the metric `on`, `at` some values.
 
     A condition is what the candidates of one comparison have in common, such as "rule median".
     """
 
-    def __init__(self, runs: Sequence[Run], on: str, over: Collection[str], comparisons: Sequence[Comparison]) -> None:
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        on: str,
+        over: Collection[str],
+        comparisons: Sequence[Comparison],
+        at: Mapping[str, Sequence[object]],
+    ) -> None:
         self._over, self._comparisons = over, comparisons
         self._metric = in_words(on)
         self._is_personalised = any(deciding(on, run.metrics) != on for run in runs)
         self._not_in_conditions = [*over, *_implied_by_label(runs, over)]
+        self._place = _describe_place(at, runs)
         self._columns = _tuned_columns(runs, over)
         self._heading = ", ".join(self._columns)
         rows = zip(*self._columns.values(), strict=True)
@@ -87,6 +95,8 @@ class ChoiceText:
         run = comparison.chosen_runs[0]
         heads = heads_in([run])
         keys = [key for key in run.names if not is_within(key, *self._not_in_conditions)]
+        if comparison.winner:  # with `select.at`, its runs differ
+            keys = [key for key in keys if all(each.names[key] == run.names[key] for each in comparison.chosen_runs)]
         return ", ".join(named_value(heads[key], run.names[key]) for key in keys)
 
     def _summary(self) -> str:
@@ -97,7 +107,7 @@ class ChoiceText:
         else:
             search = f"{self._heading} chosen from {_list_values(self._heading, self._name_of_run.values())}"
         models = " of each client's own model, if it has one" if self._is_personalised else ""
-        return f"{_capitalise(search)} by {self._metric}{models}, the mean over the seeds."
+        return f"{_capitalise(search)} by {self._metric}{models}{self._place}."
 
     def _on_missing_scores(self, comparison: Comparison) -> list[str]:
         """Remark on candidates and seeds that were left out, and on scores that are not finite."""
@@ -160,6 +170,16 @@ class ChoiceText:
         values = join_words(self._name(candidate).removeprefix(f"{self._heading} ") for candidate in candidates)
         remark = f"only {values} {'was' if len(candidates) == 1 else 'were'} tried."
         return [f"{condition}: {remark}" if (condition := self._condition(comparison)) else remark]
+
+
+def _describe_place(at: Mapping[str, Sequence[object]], runs: Sequence[Run]) -> str:
+    """Say which runs have decided, as in " with attack ALIE and seed 0 only"."""
+    places = []
+    for key, head in _heads(runs, at).items():
+        labels = format_distinctly(at[key])
+        places.append(f"{head} {join_words(names_in(key, labels, [{}] * len(labels), labels_in(runs)))}")
+    place = f" with {join_words(places)} only" if places else ""
+    return place if SEED in at else f"{place}, the mean over the seeds"
 
 
 def _tuned_columns(runs: Sequence[Run], over: Collection[str]) -> dict[str, list[str]]:

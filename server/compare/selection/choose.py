@@ -2,6 +2,7 @@
 
 With `over` = ["training.optimizer.lr"] and `on` = "validation_accuracy", each method of a study keeps only the runs of
 its best rate. With `select.rounds`, all candidates are compared after the study's rounds, and the winners continue.
+With `select.at`, they are compared by their *trials*, the runs at these values, and only the winners have other runs.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, as_hashable, is_within
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.runs import Run, with_names, with_settings
-from fedgen.server.compare.selection.candidates import Comparison, compare_candidates
+from fedgen.server.compare.selection.candidates import Comparison, compare_candidates, compare_trials
 from fedgen.server.compare.selection.choice_text import ChoiceText
 from fedgen.server.early_stopping import why_metric_cannot_select
-from fedgen.server.store.stored_run import TO_HONEST, Index
+from fedgen.server.store.stored_run import TO_HONEST, Index, Role
 
 ROUNDS = "federation.rounds"
 
@@ -29,7 +30,7 @@ class RunSelection:
 
     `runs` are the selected ones, and include those for which nothing could be selected. `tried` are all runs, `others`
     those that were not selected, and `sentences` describe the selection. `weaknesses` sum up its ties, and its values
-    at an end of their grid.
+    at an end of their grid. `winners` has the numbers of the candidates of `select.at` that were selected.
     """
 
     runs: tuple[Run, ...]
@@ -39,12 +40,14 @@ class RunSelection:
     over: tuple[str, ...]
     sentences: tuple[str, ...]
     weaknesses: tuple[str, ...] = ()
+    winners: frozenset[int | None] = frozenset()
 
 
-def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelection:
+def choice_of(runs: Sequence[Run], on: str, over: Collection[str], study: Index | None = None) -> RunSelection:
     """Select the best values of `over` by the mean of `on`, for every combination of the other settings.
 
-    Means are over the seeds that all candidates have, and a value that is not finite is the worst.
+    Means are over the seeds that all candidates have, and a value that is not finite is the worst. If the runs are
+    those of a `study` with `select.at`, their roles say which compete.
     """
     if problem := why_metric_cannot_select(on):
         raise SettingError(f"select: {problem}")
@@ -53,9 +56,13 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         raise SettingError(
             f"select: {on} is not a metric by which these runs can be selected; {suggest(on, list(known))}"
         )
-    comparisons = compare_candidates(runs, on, over)
+    if study and study.select and study.roles:
+        at = study.select["at"]
+        comparisons = compare_trials([(run, role) for run in runs for role in _roles_of(run, study)], on)
+    else:
+        at, comparisons = {}, compare_candidates(runs, on, over)
     chosen_ids = {id(run) for comparison in comparisons for run in comparison.chosen_runs}
-    text = ChoiceText(runs, on, over, comparisons)
+    text = ChoiceText(runs, on, over, comparisons, at)
     return RunSelection(
         runs=_label_chosen(runs, comparisons, over),
         tried=tuple(runs),
@@ -64,7 +71,16 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         over=tuple(over),
         sentences=tuple(text.sentences()),
         weaknesses=tuple(text.weaknesses()),
+        winners=frozenset(comparison.winner.number for comparison in comparisons if comparison.winner),
     )
+
+
+def _roles_of(run: Run, study: Index) -> list[Role]:
+    """Return the roles that a run has under its present label."""
+    label = get(run.config, LABEL)
+    other_label = label if label in study.other_labels.get(run.folder.name, ()) else None
+    roles = (role for folder in (run.folder, *run.repeats) for role in study.roles.get(folder.name, ()))
+    return [role for role in roles if role.other_label == other_label]
 
 
 def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: Collection[str]) -> tuple[Run, ...]:
@@ -72,7 +88,7 @@ def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: 
     tuned_keys = [key for key in runs[0].settings if is_within(key, *over)]
     tuned_keys += [setting for setting in over if not any(is_within(key, setting) for key in tuned_keys)]
     label_of_value = {(key, as_hashable(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
-    chosen = [run for comparison in comparisons for run in comparison.chosen_runs]
+    chosen = {id(run): run for comparison in comparisons for run in comparison.chosen_runs}.values()
     without_winner = [comparison for comparison in comparisons if comparison.winner is None]
     undecided = {run.folder for comparison in without_winner for run in comparison.chosen_runs}
     original_configs = {(run.folder, get(run.config, LABEL)): run.config for run in chosen}
@@ -95,9 +111,11 @@ def _with_unset(run: Run, over: Collection[str]) -> Run:
     return replace(run, config=config)
 
 
-def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
-    """Return the runs that a study has selected, with all of their rounds."""
-    assert index.select is not None
+def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection | None:
+    """Return the runs that a study has selected, with all their rounds; None without `select`, or too early."""
+    can_be_ranked = any(run.directions for run in runs)  # a run records which metrics are better when lower
+    if index.select is None or not can_be_ranked:
+        return None
     selection_rounds = index.base.get(ROUNDS)
     has_fixed_rounds = not any(ROUNDS in point for point in index.runs.values())
     if not (has_fixed_rounds and isinstance(selection_rounds, int)):
@@ -139,7 +157,7 @@ def _choice_by_label(index: Index, runs: Sequence[Run]) -> RunSelection:
         return tuple(run for run in runs if get(run.config, LABEL) not in other_labels(run))
 
     copies = [replace(run, config=put(run.config, LABEL, label)) for run in runs for label in other_labels(run)]
-    choice = choice_of(with_settings([*runs, *copies]) if copies else runs, on, over)
+    choice = choice_of(with_settings([*runs, *copies]) if copies else runs, on, over, index)
     return replace(choice, tried=without_copies(choice.tried), others=without_copies(choice.others))
 
 

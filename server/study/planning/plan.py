@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -18,10 +19,17 @@ from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
 from fedgen.server.store.moved_project import Paths
+from fedgen.server.store.stored_run import Role
 from fedgen.server.study.planning.conditions import Point, Tables, check_conditions, check_labels
-from fedgen.server.study.planning.points import check_point_count, enumerate_points, has_too_many_points
+from fedgen.server.study.planning.points import (
+    check_point_count,
+    enumerate_combinations,
+    enumerate_points,
+    has_too_many_points,
+)
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.planning.swept_names import with_own_parameters
+from fedgen.server.study.planning.trials import Entry, assign_roles
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.parsing import experiment_of, with_overrides
 
@@ -34,7 +42,8 @@ class PlannedRun:
 
     Its folder's `name` ends in `id`, unless it continues an earlier run, whose name it then keeps.
     `other_labels` are the labels of the identical runs that were merged into it. `present_paths` has, by dotted key,
-    the paths of the data that have moved since the study began (`reuse/moved_runs.py`).
+    the paths of the data that have moved since the study began (`reuse/moved_runs.py`). `roles` are those of
+    `select.at` (`trials.py`).
     """
 
     id: str
@@ -43,6 +52,12 @@ class PlannedRun:
     experiment: Experiment
     other_labels: tuple[str, ...] = ()
     present_paths: Mapping[str, Paths] = field(default_factory=dict)
+    roles: tuple[Role, ...] = ()
+
+    @property
+    def waits_for_selection(self) -> bool:
+        """Whether the run is executed only if its candidate wins."""
+        return bool(self.roles) and not any(role.is_trial for role in self.roles)
 
     def named_by_label(self) -> PlannedRun:
         """Return the same run with a short name of its label and seed."""
@@ -60,9 +75,11 @@ def plan_runs(
     """
     common = _with_defaults(tables, source)
     runs: dict[str, PlannedRun] = {}
-    named_points = _name_points(list(enumerate_points(sweep, common)), sweep)
+    combinations = list(enumerate_combinations(sweep, common))
+    named_points = _name_points([point for _, point in combinations], sweep)
     errors = _PointErrors(source)
-    for name, point in named_points:
+    entries = []
+    for (combination, _), (name, point) in zip(combinations, named_points, strict=True):
         try:
             settings = with_own_parameters(point, tables, common) if keeps_parameters else point
             experiment = _build_experiment(tables, source, settings)
@@ -70,26 +87,32 @@ def plan_runs(
             errors.add(name, error)
             continue
         run_id = compute_run_id(experiment, experiment.federation.rounds)
-        if run_id in runs:
-            runs[run_id] = _with_other_label(runs[run_id], experiment.experiment.label)
-        else:
-            runs[run_id] = PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment)
+        run = runs.setdefault(run_id, PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment))
+        label = experiment.experiment.label
+        other_label = None if label == run.experiment.experiment.label else label
+        if other_label is not None and label not in run.other_labels:
+            runs[run_id] = replace(run, other_labels=(*run.other_labels, label))
+        entries.append(Entry(name, combination, run_id, other_label))
     errors.raise_if_any(len(named_points))
     check_conditions(sweep, common, (run.experiment for run in runs.values()), source)
     check_labels(sweep, common, (run.experiment for run in runs.values()), source)
     if not runs:
         raise _nothing_left(source)
-    return list(runs.values())
+    roles = assign_roles(entries, sweep, source)
+    return [replace(run, roles=roles.get(run.id, ())) for run in runs.values()]
+
+
+def count_executed_runs(runs: Sequence[PlannedRun]) -> int:
+    """Count the runs that a study executes, if the candidate of `select.at` with most runs wins in each group."""
+    waiting = [run for run in runs if run.waits_for_selection]
+    counts = Counter((role.group, role.candidate) for run in waiting for role in run.roles)
+    winners = dict(sorted(counts, key=counts.__getitem__))  # the last candidate of a group stays
+    chosen = [run for run in waiting if any(role.candidate == winners[role.group] for role in run.roles)]
+    return len(runs) - len(waiting) + len(chosen)
 
 
 def _build_experiment(tables: Tables, source: str, point: Point) -> Experiment:
     return experiment_of(deepcopy(dict(tables)), source, deepcopy(dict(point)))  # it changes its arguments
-
-
-def _with_other_label(run: PlannedRun, label: str) -> PlannedRun:
-    if label == run.experiment.experiment.label or label in run.other_labels:
-        return run
-    return replace(run, other_labels=(*run.other_labels, label))
 
 
 def precheck_sweep(tables: Tables, source: str) -> None:

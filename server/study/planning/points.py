@@ -18,15 +18,19 @@ MAX_POINTS = 100_000
 
 def enumerate_points(sweep: Sweep, common: Tables = NO_TABLES) -> Iterator[Point]:
     """Yield every combination that is not skipped. Seeds vary slowest, so a stopped study has some of everything."""
-    for seed, *positions in product(_seed_points(sweep), *_axes_of(sweep)):
-        point: dict[str, object] = {}
-        for settings in (*positions, seed):
-            point.update(settings)
+    return (point for _, point in enumerate_combinations(sweep, common))
+
+
+def enumerate_combinations(sweep: Sweep, common: Tables) -> Iterator[tuple[Point, Point]]:
+    """Like `enumerate_points`, but yield each point before and after `sweep.when`."""
+    for seed, *positions in product(*axes_of(sweep)):
+        combination = {key: value for settings in (*positions, seed) for key, value in settings.items()}
+        point = dict(combination)
         for rule in sweep.when:
             if matches(point, rule.case, common):
                 point |= rule.set
         if not any(matches(point, case, common) for case in sweep.skip):
-            yield point
+            yield combination, point
 
 
 def count_points(sweep: Sweep) -> dict[str, int]:
@@ -62,8 +66,9 @@ def _seed_points(sweep: Sweep) -> list[Point]:
     return [{SEED: seed} for seed in seeds]
 
 
-def _axes_of(sweep: Sweep) -> Iterator[Sequence[Point]]:
-    """Yield the alternatives of each axis. A run takes one from every axis."""
+def axes_of(sweep: Sweep) -> Iterator[Sequence[Point]]:
+    """Yield the alternatives of each axis, beginning with the seeds. A run takes one from every axis."""
+    yield _seed_points(sweep)
     for key, values in sweep.grid.items():
         yield [{key: value} for value in values]
     for paired_lists in sweep.zip:
