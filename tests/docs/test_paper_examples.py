@@ -1,6 +1,8 @@
 """The files of examples/papers are valid, build the models of their papers, and can run on small stand-in data."""
 
 import json
+import re
+import shlex
 import tomllib
 
 import numpy as np
@@ -10,12 +12,14 @@ from saved_models import TEXTS, save_models
 from torch.nn.utils import parameters_to_vector
 
 import fedgen
+from fedgen.server.cli import parser
 from fedgen.server.run.loop_choice import check_federation
+from fedgen.server.study.planning.overrides import override_sweep
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.sweep import run_sweep
-from fedgen.settings.parsing import experiment_of, set_in
+from fedgen.settings.parsing import experiment_of, parse_values, set_in
 
 PAPERS = ROOT / "examples" / "papers"
 
@@ -95,6 +99,16 @@ def test_all_cases_are_valid_and_the_small_study_has_the_rows_of_the_full_one(na
         for file in (name, f"{name}-small")
     )
     assert small == full
+
+
+@pytest.mark.parametrize("name", STUDIES)
+def test_the_header_has_the_number_of_runs_and_a_command_for_one_row(name):
+    text, tables = (PAPERS / f"{name}.toml").read_text(), tables_of(name)
+    assert f"Its {len(cases_of(name)) * tables['sweep']['seeds']} runs take an estimated" in text
+    [command] = re.findall(r"fedgen (sweep .* --set .*)", text)
+    tables = override_sweep(tables, dict(map(parse_values, parser().parse_args(shlex.split(command)).set)), seeds=1)
+    runs = plan_runs(tables, parse_sweep(tables.pop("sweep"), name), name)
+    assert len({(run.experiment.experiment.label, run.experiment.aggregation.rule.name) for run in runs}) == 1
 
 
 def test_a_client_alone_has_two_classes_of_the_subset(tmp_path):
