@@ -22,13 +22,13 @@ class Candidate:
 
     Attributes:
         scores: The validation metric of each seed that has it, negated if necessary so that higher is better.
-        elsewhere: Its runs outside `select.at`, which have no influence on the selection.
+        everywhere: With `select.at`, all of its runs, of which `runs` are only the trials.
         number: That of its `Role`.
     """
 
     runs: Sequence[Run]
     scores: Mapping[int, float]
-    elsewhere: Sequence[Run] = ()
+    everywhere: Sequence[Run] = ()
     number: int | None = None
 
     @property
@@ -61,7 +61,7 @@ class Comparison:
     def chosen_runs(self) -> list[Run]:
         """The runs of the winner, or all runs if there is none."""
         chosen = self.candidates if self.winner is None else [self.winner]
-        return [run for candidate in chosen for run in (*candidate.runs, *candidate.elsewhere)]
+        return [run for candidate in chosen for run in candidate.everywhere or candidate.runs]
 
 
 class SplitSetting(NamedTuple):
@@ -103,8 +103,8 @@ def compare_trials(roles: Sequence[tuple[Run, Role]], on: str) -> list[Compariso
         candidates = []
         for number, pairs in group_by(group, lambda pair: pair[1].candidate).items():
             trials = [run for run, role in pairs if role.is_trial]
-            elsewhere = [run for run, role in pairs if not role.is_trial]
-            candidates.append(Candidate(trials, _scores(trials, on, lower_is_better), elsewhere, number))
+            everywhere = [run for run, _ in pairs]
+            candidates.append(Candidate(trials, _scores(trials, on, lower_is_better), everywhere, number))
         comparisons.append(_compare(candidates))
     return comparisons
 

@@ -14,6 +14,7 @@ from statistics import fmean
 from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, as_hashable, is_within
+from fedgen.server.compare.grouping import ranks_by_appearance
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.runs import Run, with_names, with_settings
 from fedgen.server.compare.selection.candidates import Comparison, compare_candidates, compare_trials
@@ -58,7 +59,9 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str], study: Index 
         )
     if study and study.select and study.roles:
         at = study.select["at"]
-        comparisons = compare_trials([(run, role) for run in runs for role in _roles_of(run, study)], on)
+        positions = ranks_by_appearance(study.roles)  # tables follow the sweep, whichever runs were trials
+        in_order = sorted(runs, key=lambda run: positions.get(run.folder.name, 0))
+        comparisons = compare_trials([(run, role) for run in in_order for role in _roles_of(run, study)], on)
     else:
         at, comparisons = {}, compare_candidates(runs, on, over)
     chosen_ids = {id(run) for comparison in comparisons for run in comparison.chosen_runs}

@@ -55,7 +55,8 @@ def test_candidates_run_at_one_place_and_winners_everywhere(tmp_path: Path, caps
     assert rates_of(done.planned) == rates_of(done.runs) == {0.001: 2, 0.1: 8}
     losers = [run for run in done.runs if get(run.config, LR) == 0.001]
     assert {(run.seed, get(run.config, f"{ATTACK}.name")) for run in losers} == {(0, "alie")}
-    assert [len(row.runs) for row in done.table().rows] == [2] * 4
+    rows = [(row.runs[0].labels[RULE], row.runs[0].labels[ATTACK], len(row.runs)) for row in done.table().rows]
+    assert sorted(rows, key=lambda row: row[0]) == [(rule, each, 2) for rule in ("mean", "median") for each in ATTACKS]
     caption = "by validation loss with seed 0 and attack ALIE only."
     assert caption in (tmp_path / "paper.tex").read_text()
     assert main(["compare", str(tmp_path)]) == 0
@@ -132,7 +133,7 @@ def plan(at: dict[str, Any], **keys: Any) -> list[PlannedRun]:
     ("at", "keys", "groups", "count"),
     [
         ({"seed": 0}, {"seeds": 3}, 1, 3 + 2),
-        ({"experiment": {"seed": [0, 1]}}, {"seeds": 3, "grid": {ATTACK: ATTACKS}}, 2, 2 * (6 + 1)),
+        ({"experiment": {"seed": (0, 1)}}, {"seeds": 3, "grid": {ATTACK: ATTACKS}}, 2, 2 * (6 + 1)),
         ({ATTACK: "alie"}, {"zip": {ATTACK: ATTACKS, "byzantine.clients": [1, 2]}}, 1, 3 + 1),
         ({ATTACK: "alie"}, {"list": [{RULE: r, ATTACK: a} for r in ("mean", "median") for a in ATTACKS]}, 2, 2 * 4),
         ({"label": "b"}, {"list": [{"label": "a"}, {"label": "b", ATTACK: {"name": "alie", "z": 1.0}}]}, 1, 3 + 1),
