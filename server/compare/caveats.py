@@ -72,6 +72,7 @@ def caveats_of_run(run: Run) -> list[str]:
     """Return a clause for each warning or logged fact that changes what the result of a run means."""
     facts = {
         ENDED_EARLY: run.ended_early,
+        "a run with the same settings and seed had another result": run.other_results,
         SUMMARIES[Topic.BOUND_BROKEN]: run.outnumbered,
         SUMMARIES[Topic.DEGRADED]: run.state == "degraded",
         SUMMARIES[Topic.REJECTED]: run.honest_rejected,

@@ -10,6 +10,7 @@ from statistics import fmean
 from fedgen.errors import SettingError
 from fedgen.evaluation.units import Units
 from fedgen.server.compare.runs import Run
+from fedgen.server.store.stored_run import direction_of
 
 LAST_EVALUATIONS = re.compile(r"last_(?P<count>[1-9]\d*)_(?P<metric>.+)")
 
@@ -33,7 +34,8 @@ def _with_mean(run: Run, name: str, metric: str, count: int) -> Run:
     curve = {rounds[-1]: fmean(by_round[at] for at in rounds) for rounds in windows if by_round.keys() >= set(rounds)}
     if not curve or run.evaluations[-1] not in curve:
         return run
-    direction = {name: run.directions[metric]} if metric in run.directions else {}
+    lower_is_better = direction_of(metric, run.directions)
+    direction = {} if lower_is_better is None else {name: lower_is_better}
     return replace(
         run,
         metrics={**run.metrics, name: curve[run.evaluations[-1]]},

@@ -256,7 +256,10 @@ def _merge_repeats(runs: Sequence[Run]) -> list[Run]:
         for repeats in group_equal(same_settings, _is_repeat):
             usable = [run for run in repeats if run.is_usable]
             kept = (usable or repeats)[-1]
-            merged.append(replace(kept, repeats=tuple(run.folder for run in repeats if run is not kept)))
+            others = [run for run in repeats if run is not kept]
+            unlike = [run for run in others if (run.metrics_unlike(kept) if run.is_usable else run.state == "failed")]
+            other_results = tuple(unlike) if usable else ()
+            merged.append(replace(kept, repeats=tuple(run.folder for run in others), other_results=other_results))
     return merged
 
 

@@ -23,9 +23,21 @@ from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
 from fedgen.server.compare.weaknesses import describe_scoring
-from fedgen.server.formatting import clip_text, format_count, join_words, members_of, printable, states_of, upper_first
+from fedgen.server.formatting import (
+    clip_text,
+    format_count,
+    format_metric,
+    human_metric,
+    join_words,
+    members_of,
+    printable,
+    states_of,
+    upper_first,
+)
 from fedgen.server.store.privacy_guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST
+from fedgen.settings.choice import name_of
+from fedgen.settings.predicates import is_gossip, uses_spsa
 
 MAX_REASONS = 5
 
@@ -47,12 +59,14 @@ def table_notes(table: RunTable) -> list[str]:
     """Return the remarks besides the legend, the missing results and the warnings, which a page shows elsewhere."""
     return [
         *(table.choice.sentences if table.choice else ()),
+        *attack_notes(table),
         *auto_rule_notes(table),
         *automatic_value_notes(table),
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
         *mixture_notes(table),
+        *other_result_notes(table),
         *early_stop_notes(table),
         *direction_notes(table),
     ]
@@ -72,6 +86,26 @@ def legend_of(table: RunTable) -> str:
     for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
         sentences.append(f"{upper_first(in_words(match[0]))} is the mean over the last {match['count']} evaluations.")
     return " ".join([*sentences, *describe_scoring(table.runs, table.metrics)])
+
+
+def attack_notes(table: RunTable) -> list[str]:
+    """Say what attacks act on in gossip, if a table also has runs with a server, where they act on updates."""
+    attacked = [
+        config
+        for config in (run.config for run in table.runs)
+        if get(config, "byzantine.clients") and name_of(get(config, "byzantine.attack")) != "none"
+        if is_gossip(config) and not uses_spsa(config)
+    ]
+    targets = dict.fromkeys(
+        "each neighbour's inbox" if get(config, "byzantine.per_neighbour") else "whole models"
+        for config in attacked
+        if get(config, "byzantine.acts_on") != "update"
+    )
+    if not targets or all(is_gossip(run.config) for run in table.runs):
+        return []
+    has_both = any(get(config, "byzantine.acts_on") == "update" for config in attacked)
+    exception = " unless they are set to act on updates" if has_both else ""
+    return [f"With a server, attacks act on updates, but in gossip on {' or '.join(targets)}{exception}."]
 
 
 def auto_rule_notes(table: RunTable) -> list[str]:
@@ -173,6 +207,22 @@ def _mixture_with_details(row: Row) -> str:
     if not details and any(run.has_changed_code for run in usable):
         details = "it changed while a run was in progress"
     return f"{mixture} ({details})" if details else mixture
+
+
+def other_result_notes(table: RunTable) -> list[str]:
+    """Give both results wherever a repeat, which does not count, has another one."""
+    notes = []
+    for run in table.runs:
+        for other in run.other_results:
+            differing = run.metrics_unlike(other)
+            names = [name for name in table.metrics if name in differing] or differing[:1]
+            result = join_words(
+                f"{format_metric(name, other.metrics.get(name))} instead of {human_metric(name, run.metrics.get(name))}"
+                for name in names
+            )
+            result = result if other.is_usable else "it failed"
+            notes.append(f"{other.folder} has the settings of {run.folder}, but another result: {result}.")
+    return notes
 
 
 def early_stop_notes(table: RunTable) -> list[str]:

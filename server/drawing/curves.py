@@ -12,6 +12,7 @@ from fedgen.server.drawing.canvas import HEIGHT, WIDTH, Canvas, TextLine, colour
 from fedgen.server.drawing.plot import (
     BELOW,
     BESIDE,
+    LINE_HEIGHT,
     ROUND,
     LegendEntry,
     Plot,
@@ -88,6 +89,7 @@ def curves(
     plot.name_y(label)
     draw_lines(plot, lines, steps=steps, log_x=log_x)
     if note:
+        canvas.height += LINE_HEIGHT
         canvas.add(TextLine(width - BESIDE, canvas.height - 5, note, "muted", "end", 9))
     return canvas
 

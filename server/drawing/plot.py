@@ -224,9 +224,12 @@ class Plot:
     def name_x(self, name: str) -> None:
         """Marks and name of the horizontal axis, below the plot."""
         left, _, right, bottom = self.frame
+        free_from = 0.0  # the marks of a logarithmic axis crowd together, so those without room are left out
         for (place, _), text in zip(self.places(list(self.x.marks), self.y.low), self.x.marks.values(), strict=True):
-            last = self.canvas.width - breadth(text) / 2
-            self.canvas.add(TextLine(min(place, last), bottom + LINE_HEIGHT, text, "muted", "middle"))
+            middle = min(place, self.canvas.width - breadth(text) / 2)
+            if not self.x.log or middle - breadth(text) / 2 >= free_from:
+                self.canvas.add(TextLine(middle, bottom + LINE_HEIGHT, text, "muted", "middle"))
+                free_from = middle + breadth(text) / 2 + GAP
         self.canvas.add(*[TextLine((left + right) / 2, bottom + 2 * LINE_HEIGHT, name, "muted", "middle")] * bool(name))
 
     def name_y(self, name: str = "", colour: str = "muted", *, right: bool = False) -> None:

@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING
 
-from fedgen.server.compare.differences import as_hashable, is_within
+from fedgen.server.compare.differences import UNSET, as_hashable, is_within
 from fedgen.server.compare.grouping import group_by, ranks_by_appearance
 from fedgen.server.compare.labels import LABEL, named_value, value_name
+from fedgen.server.formatting import join_words, upper_first
 from fedgen.settings.display_names import DECIDING, METHOD, PARTS
 
 if TYPE_CHECKING:  # it imports NumPy, which the check of a sweep's names does without
@@ -103,7 +105,8 @@ def leading_scales(table: RunTable, metric: str, axes: Sequence[Axis], sides: Si
     Unless they were requested, these are the scales with the most values among those that affect the metric.
     """
     all_scales = scales(table, axes, sides)
-    requested = [_scale_of_side(all_scales, sides.rows), _scale_of_side(all_scales, sides.columns)]
+    down = _scale_of_side(all_scales, sides.rows)
+    requested = [down, _scale_of_side([scale for scale in all_scales if scale != down], sides.columns)]
     free = [scale for scale in all_scales if scale not in requested]
 
     def importance(scale: Scale) -> int:
@@ -135,21 +138,27 @@ def _affects_metric(table: RunTable, metric: str, all_scales: Sequence[Scale], s
 def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Scale]:
     """Return the axes on which the rows differ: first the requested ones, then one for each remaining setting.
 
-    An axis includes a key's parameters and the component that it belongs to, so that no two rows have the same
-    position, and all settings that always change with it. A setting is not an axis if it follows from the
-    others, because validation has selected it or because the requested rows and columns identify every row.
+    An axis includes a key's parameters and the component that it belongs to, unless another axis names them, and all
+    settings that always change with it. A setting is not an axis if it follows from the others: validation has
+    selected it, it only accompanies them, or the requested rows and columns identify every row.
     """
     tuned = table.choice.over if table.choice else ()
     remaining = [key for key in table.names if not is_within(key, *tuned)]
     if not _identify_rows(table, remaining):
         remaining = list(table.names)
     requested = [side for side in (sides.rows, sides.columns) if side]
+    for key in _accompanying_keys(table, remaining, axes):
+        others = [other for other in remaining if other != key]
+        if key not in chain(*requested) and _identify_rows(table, others):
+            remaining = others
     on_sides = [key for key in remaining if _overlaps(key, (*sides.rows, *sides.columns))]
     sides_suffice = len(requested) == 2 and _identify_rows(table, on_sides)
     other_axes = [] if sides_suffice else [*axes, *((key,) for key in table.names)]
+    named = set(chain(*requested, *([] if sides_suffice else axes)))
     found = []
     for axis in (*requested, *other_axes):
-        own = [key for setting in axis for key in remaining if _overlaps(key, [setting])]
+        available = [key for key in remaining if key in axis or key not in named]
+        own = [key for setting in axis for key in available if _overlaps(key, [setting])]
         keys = own + [key for key in remaining if key not in own and _varies_with(table, key, own)]
         if axis in requested and METHOD in axis:  # add the settings that rename it, unless the other side has them
             taken = keys + [key for side in requested if side != axis for key in side]
@@ -161,6 +170,43 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
             title_keys = _title_keys(table, axis, own) if axis in requested else keys[:1]
             found.append(_build_scale(table, tuple(keys), title_keys))
     return found
+
+
+def _accompanying_keys(table: RunTable, keys: Sequence[str], axes: Sequence[Axis]) -> list[str]:
+    """Return the keys that a study did not vary itself, such as a rule's own rate, unless they name a competitor.
+
+    Without the `axes` of a study, only the learning rates of competitors are taken for such keys.
+    """
+    if not axes:
+        has_competitors = any(is_within(key, *COMPARED) and not key.endswith(".lr") for key in keys)
+        return [key for key in keys if has_competitors and key.endswith(".lr")]
+
+    def is_swept(key: str, setting: str) -> bool:
+        is_own_parameter = is_within(key, setting) and (setting not in keys or _follows(table, key, [setting]))
+        return is_own_parameter or is_within(setting, key)
+
+    return [key for key in keys if key not in COMPARED and not any(is_swept(key, each) for each in chain(*axes))]
+
+
+def describe_hidden_settings(table: RunTable, shown: Sequence[Scale]) -> list[str]:
+    """State the values of the settings that differ between rows, but are on no scale and were not selected."""
+    tuned = table.choice.over if table.choice else ()
+    on_scales = [key for scale in shown for key in scale.keys]
+    hidden = [key for key in table.names if key not in on_scales and not is_within(key, *tuned)]
+    return [_describe_values(table, key, shown) for key in hidden if _count_positions(table, [key]) > 1]
+
+
+def _describe_values(table: RunTable, key: str, shown: Sequence[Scale]) -> str:
+    """Return a sentence such as "Learning rate: 0.3 for Krum; otherwise 0.1."."""
+    deciding = [scale for scale in shown if _follows(table, key, scale.keys)][:1] or shown
+    concerned = [row for row in table.rows if row.settings[key] is not UNSET]
+    cases = {
+        value: dict.fromkeys(" with ".join(scale.named_value(row) for scale in deciding) for row in rows)
+        for value, rows in group_by(concerned, lambda row: row.runs[0].names[key]).items()
+    }
+    usual = max(cases, key=lambda value: len(cases[value]))
+    exceptions = "".join(f"{value} for {join_words(cases[value])}; " for value in cases if value != usual)
+    return f"{upper_first(table.heads[key])}: {exceptions}otherwise {usual}."
 
 
 def _title_keys(table: RunTable, side: Axis, keys: Sequence[str]) -> list[str]:
@@ -242,10 +288,14 @@ def _identify_rows(table: RunTable, keys: Sequence[str]) -> bool:
     return _count_positions(table, keys) == len(table.rows)
 
 
+def _follows(table: RunTable, key: str, others: Sequence[str]) -> bool:
+    """Return whether rows that agree in all the `others` also agree in this setting."""
+    return _count_positions(table, [key, *others]) == _count_positions(table, others)
+
+
 def _varies_with(table: RunTable, key: str, others: Sequence[str]) -> bool:
     """Return whether the values of a setting correspond one to one to those of any of the `others`."""
-    count = _count_positions(table, [key])
-    return any(count == _count_positions(table, [other]) == _count_positions(table, [key, other]) for other in others)
+    return any(_follows(table, key, [other]) and _follows(table, other, [key]) for other in others)
 
 
 def _overlaps(key: str, settings: Sequence[str]) -> bool:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from PIL import Image as Pillow
 
 from fedgen.server.drawing.canvas import Canvas, Dots, Image, Path, TextLine, breadth, inline, standalone
-from fedgen.server.drawing.chart import as_pdf, as_png, for_paper
+from fedgen.server.drawing.chart import COLUMN, as_pdf, as_png, for_paper
 from fedgen.server.drawing.curves import CurveLine, by_round, curves
 from fedgen.server.drawing.graph import positions
 from fedgen.server.drawing.plot import MARKERS, LegendEntry, legend_above, number_axis
@@ -162,3 +162,16 @@ def test_long_names_in_a_legend_stay_distinct() -> None:
     )
     legend_above(canvas, [LegendEntry(name, "blue", ()) for name in names])
     assert all(f"{end}<" in canvas.svg() for end in ("alie", "rewind"))
+
+
+def test_the_texts_below_a_narrow_plot_do_not_overlap() -> None:
+    line = CurveLine([0.018, 0.095], [1, 2], "blue")
+    canvas = curves(
+        [line], "accuracy", x_label="upload (MB)", log_x=True, note="bars: standard deviation", width=COLUMN
+    )
+    root = ElementTree.fromstring(standalone(canvas.svg(), ""))
+    places = {text.text: (float(text.get("x")), float(text.get("y"))) for text in root.iterfind(".//{*}text[@x]")}
+    assert places["upload (MB)"][1] + 10 < places["bars: standard deviation"][1] < canvas.height
+    ticks = [x for text, (x, _) in places.items() if text.startswith("0.0")]
+    assert len(ticks) > 3
+    assert min(np.diff(ticks)) > breadth("0.05")

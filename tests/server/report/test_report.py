@@ -666,6 +666,15 @@ def test_no_record_event_or_result_breaks_the_report(
     assert "digits-dirichlet" in report_of(folder).text
 
 
+def test_the_traffic_of_gossip_counts_each_message_once(tmp_path: Path) -> None:
+    folder = make_run(tmp_path / "run", rounds=1, clients=4)
+    settings = folder / "resolved.toml"
+    settings.write_text(settings.read_text().replace('mode = "star"', 'mode = "gossip"'))
+    record = {"round": 0, "metrics": {"accuracy": 0.5}, "bytes": {"up": 4000, "down": 3000}}
+    (folder / "metrics.jsonl").write_text(json.dumps(whole(record)) + "\n")
+    assert "traffic 4.0 kB 4.0 kB up, 3.0 kB down" in report_of(folder).text
+
+
 def test_a_gossip_report_shows_traffic_per_peer_and_staleness(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=3, clients=4)
     records = [
