@@ -89,7 +89,7 @@ endef
 $(EXTRAS)/.installed: $(STAMP)
 	$(LAYERED)
 	$(EXTRAS)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(CONSTRAINTS) \
-	  -e '.[docs,hub,notebook,quantisation,track]' pandas seaborn triton
+	  -e '.[docs,hub,notebook,quantisation,track]' hydra-core optuna pandas 'ray[tune]' seaborn triton
 	$(EXTRAS)/bin/pip install -qq --disable-pip-version-check --no-deps byzfl==0.0.11 # which asks for torchvision
 	$(COMPILE) $(EXTRAS)/lib || true
 	@cd $(EXTRAS)/bin && for program in ../../bin/*; do [ -e $${program##*/} ] || ln -s $$program; done # ray and others

@@ -24,6 +24,7 @@ from torch.utils.data import Dataset, default_collate
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, Uncollated
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
@@ -192,7 +193,8 @@ class RequestedSamples(Dataset[Any]):
         self._positions = file_positions()
 
     def prepare_spawn(self) -> None:
-        self._pickled = self._modules(), pickle.dumps((self._experiment, self._sources))
+        with leaving_objects_out():
+            self._pickled = self._modules(), pickle.dumps((self._experiment, self._sources))
 
     def __getstate__(self) -> object:
         return self._pickled

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedgen.clients.worker import WorkerSetup, WorkerStartup, introduction
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.doctor.machine import node_names
@@ -66,7 +67,8 @@ def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, WorkerStartup]:
         if replace(places, avoided=others).places(0):
             actors[name] = worker.options(label_selector={"ray.io/node-id": node["NodeID"]}).remote()
     setup, objects = put_objects(ray, setup)
-    sent = ray.put(setup)
+    with leaving_objects_out():
+        sent = ray.put(setup)
     calls = {name: actor.greet.remote(sent, objects) for name, actor in actors.items()}
     limit = setup.experiment.runtime.worker_timeout_s
     timeout_s = WORKER_TIMEOUT_S if limit == "auto" else limit

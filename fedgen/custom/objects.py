@@ -16,13 +16,16 @@ import inspect
 import pickle
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count
 from typing import Any, NoReturn
 from weakref import WeakSet
 
+from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.context_variables import set_within
 from fedgen.errors import SettingError
 
 REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
@@ -72,9 +75,10 @@ def is_graph(value: object) -> bool:
 
 
 def is_collection(value: object) -> bool:
-    """Return whether a value can be indexed or iterated, and is no text, class or torch module."""
+    """Return whether a value can be indexed or iterated, and is no text, scalar, class or torch module."""
     has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
-    return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
+    is_scalar = hasattr(type(value), "tolist") and getattr(value, "ndim", 1) == 0  # of NumPy or torch
+    return has_items and not (is_scalar or isinstance(value, str | bytes | type) or is_module(value))
 
 
 @dataclass(eq=False)
@@ -122,9 +126,36 @@ class HeldObject:
     def __deepcopy__(self, memo: object) -> HeldObject:
         return self
 
-    def __reduce__(self) -> tuple[type[None], tuple[()]]:
-        """Become None in a pickled experiment. The objects travel separately, and arrive through `receive`."""
+    def __reduce__(self) -> tuple[object, ...]:
+        """Become None. A pickled experiment or result has a `PickledObject` instead, unless objects are left out."""
         return type(None), ()  # pickle calls this class, which gives None
+
+
+class PickledObject(HeldObject):
+    """A record that travels with an experiment or a result, with the pickle of its object and its other `fields`.
+
+    The object is unpickled on first use, as an error while a process pool receives a message would hang that pool.
+    """
+
+    def __init__(self, contents: bytes, fields: Mapping[str, object]) -> None:
+        self.contents, self.fields = contents, fields
+        vars(self).update(fields, priority=-1)  # `lookup` prefers the original
+        _HELD.add(self)
+
+    @lazy_property
+    def value(self) -> Any:
+        return pickle.loads(self.contents)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return super().__reduce__() if ARE_LEFT_OUT.get() else (PickledObject, (self.contents, self.fields))
+
+
+ARE_LEFT_OUT = ContextVar("are_left_out", default=False)
+
+
+def leaving_objects_out() -> AbstractContextManager[None]:
+    """Pickle experiments and results without their objects, which fedgen sends once, for `receive`."""
+    return set_within(ARE_LEFT_OUT, True)
 
 
 _HELD: WeakSet[HeldObject] = WeakSet()

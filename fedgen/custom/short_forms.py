@@ -7,7 +7,7 @@ For example, `model=net` is short for `model={"name": net}`, and `data=samples` 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -77,6 +77,8 @@ def is_data_object(value: object) -> bool:
         return "name" not in value and any(map(is_data_object, value.values()))
     if isinstance(value, list | tuple):
         return len(value) > 0 and is_collection(value[0])
+    if isinstance(value, Sequence):  # a data set, unless it is a list of settings
+        return len(value) > 0 and not isinstance(value[0], str | int | float)
     is_fedgen_dataset = type(value).__module__ == "fedgen.contracts.dataset"
     is_settings_object = _has_class_from(value, "fedgen.settings")  # iterable, like every pydantic model
     return is_fedgen_dataset or (is_collection(value) and not is_settings_object)
@@ -93,7 +95,7 @@ def are_index_lists(value: Any) -> bool:
     """Return whether a value has a collection for each client, rather than the name or the table of a partition."""
     if not _is_users_collection(value) or not hasattr(value, "__len__") or len(value) == 0:
         return False
-    by_client = list(value.values()) if isinstance(value, Mapping) else _to_python(value)
+    by_client = list(value.values()) if isinstance(value, Mapping) else to_python(value)
     return all(is_collection(indices) for indices in by_client)
 
 
@@ -102,13 +104,20 @@ def plain_index_lists(partition: Any) -> dict[str, list[Any]]:
     clients = partition.items() if isinstance(partition, Mapping) else enumerate(partition)
     lists = {}
     for name, indices in clients:
-        lists[str(_to_python(name))] = [_to_python(index) for index in _to_python(indices)]
+        lists[str(to_python(name))] = [to_python(index) for index in to_python(indices)]
     return lists
 
 
-def _to_python(value: Any) -> Any:
-    """Convert an array or a tensor, also of one number, to the types of Python."""
-    return value.tolist() if hasattr(value, "tolist") else value
+def to_python(value: Any) -> Any:
+    """Convert an array or a tensor, also of one number, to the types of Python, and any other sequence to a list.
+
+    >>> to_python(range(2)), to_python((0, 1)), to_python("01")
+    ([0, 1], (0, 1), '01')
+    """
+    if hasattr(type(value), "tolist"):
+        value = value.tolist()
+        return float(value) if type(value).__name__ == "longdouble" else value  # which `tolist` keeps
+    return list(value) if isinstance(value, Sequence) and not isinstance(value, str | bytes | tuple) else value
 
 
 def _is_users_collection(value: object) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedgen.basics.json_types import Table
+from fedgen.custom.object_names import plain_settings
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
@@ -62,8 +63,9 @@ def experiment_of(tables: Table, source: str, overrides: Mapping[str, object] | 
 
 def with_overrides(tables: Table, source: str, overrides: Mapping[str, object] | None = None) -> Table:
     """Apply `overrides` in place, each component before its parameters. Checks names early if torch is not imported."""
-    drop_others(tables, overrides or {}, Experiment)
-    for path, value in parts_first(overrides or {}).items():
+    changes = plain_settings(overrides or {})
+    drop_others(tables, changes, Experiment)
+    for path, value in parts_first(changes).items():
         set_in(tables, path, value)
     try:
         if "torch" not in sys.modules:

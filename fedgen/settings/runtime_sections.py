@@ -100,7 +100,7 @@ class RuntimeSection(Section):
     data: Literal["path", "ship"] = Field(
         "path", description="whether cluster nodes read the data set from data_dir or receive it from this machine"
     )
-    send: list[str] = Field(
+    send: Annotated[list[str], Field(strict=False)] = Field(
         [],
         description="further files, environment variables, modules and their variables to send to a cluster, such as "
         "credentials",

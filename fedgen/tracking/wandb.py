@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from io import BytesIO
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
@@ -38,6 +39,12 @@ class Wandb(Tracker):
             os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         import wandb
 
+        trial = wandb.run
+        if trial is not None and trial.sweep_id:  # it is the user's, and stays open
+            trial.config.setdefaults(settings(plan.experiment))
+            marker = plan.folder / "wandb" / f"last-round-{trial.id}.txt"
+            marker.parent.mkdir(exist_ok=True)
+            return WandbLog(trial, _last_round_in(marker, default=-inf), marker)
         if plan.run_id in _OPEN:
             _OPEN.pop(plan.run_id).finish()
         run = _OPEN[plan.run_id] = wandb.init(
@@ -54,8 +61,11 @@ class Wandb(Tracker):
         run.define_metric("*", step_metric="round")
         # An offline run has no summary to resume from, and a kill may fall between a checkpoint and its log entry.
         marker = plan.folder / "wandb" / "last-round.txt"
-        noted = marker.read_text() if marker.exists() else ""
-        return WandbLog(run, int(run.summary.get("round", noted or plan.first_round - 1)), marker)
+        return WandbLog(run, run.summary.get("round", _last_round_in(marker, default=plan.first_round - 1)), marker)
+
+
+def _last_round_in(marker: Path, default: float) -> float:
+    return int(noted) if marker.exists() and (noted := marker.read_text()) else default
 
 
 def _convert_to_project(title: str) -> str:
@@ -72,7 +82,7 @@ class WandbLog(TrackerLog):
     """A W&B run, which already has the rounds up to `last`. The file `marker` records the last logged round."""
 
     run: Run
-    last: int
+    last: float
     marker: Path
 
     def add(self, round: int, numbers: Mapping[str, float]) -> None:
@@ -87,5 +97,5 @@ class WandbLog(TrackerLog):
         figures = {f"report/{name}": wandb.Image(imread(BytesIO(png))) for name, png in result.pictures().items()}
         self.run.log(figures)
         self.run.summary.update(outcome(result))
-        _OPEN.pop(self.run.id, None)
-        self.run.finish(exit_code=result.exit_code)
+        if _OPEN.pop(self.run.id, None):
+            self.run.finish(exit_code=result.exit_code)

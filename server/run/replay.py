@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from os import PathLike
 from pathlib import Path
 
 from fedgen import registry
@@ -38,7 +39,11 @@ class Replayed:
 @restoring_torch_settings()
 @also_without_gpu
 def replay(
-    folder: str | Path, *, step: int | None = None, out: str | Path | None = None, from_checkpoint: bool = False
+    folder: str | PathLike[str],
+    *,
+    step: int | None = None,
+    out: str | Path | None = None,
+    from_checkpoint: bool = False,
 ) -> Replayed:
     """Rebuild the model of an SPSA run from its update log, verifying the logged hashes on the way.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from safetensors.torch import save
 
 from fedgen.basics.json_types import Json
 from fedgen.contracts.generators import StandaloneGenerator
+from fedgen.custom.short_forms import to_python
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.local_path import local_path
@@ -173,7 +175,7 @@ NOTICE_OF_NOISE = (
 @with_given_modules
 @also_without_gpu
 def export(
-    run: str | Path,
+    run: str | PathLike[str],
     out: str | Path,
     best: bool = False,
     client: str | int | None = None,
@@ -197,6 +199,7 @@ def export(
         SettingError: The run has neither a model nor a generator, `out` already contains files, or the exported
             folder does not reproduce the run's outputs.
     """
+    client = to_python(client)
     with without_training_code(Path(run), client):
         return _export(Path(run), local_path(out), best, client, adapter, with_keys)
 

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import prod
+from os import PathLike
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -45,7 +46,7 @@ FIRST_OF_ROWS, FORMAT = 3, 4
 """The first and the current format of folders with table generators. Later formats are refused."""
 
 
-def load_generator(folder: str | Path, own_code: bool = False) -> TrainedGenerator:
+def load_generator(folder: str | PathLike[str], own_code: bool = False) -> TrainedGenerator:
     """Load a trained generator from an exported folder or a run folder.
 
     Args:

@@ -172,7 +172,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False)
             return super().reducer_override(each)  # type: ignore[no-untyped-call]
 
     file = _PickleParts()
-    Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]
+    with objects.leaving_objects_out():
+        Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]
     if file.size_bytes > most_bytes:
         raise TooLarge
     return b"".join(file.parts)

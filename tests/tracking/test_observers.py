@@ -1,4 +1,4 @@
-"""Who watches a run: told in order, dropped when they raise, never able to end or change it."""
+"""Who watches a run: told in order, dropped when they raise, and able to stop it but not to change it."""
 
 from __future__ import annotations
 
@@ -113,7 +113,27 @@ def whole(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFact
     return run(tiny(**NOTED), tmp_path_factory.mktemp("whole") / "run")
 
 
-@pytest.mark.parametrize("error", [ValueError("no room"), SystemExit(7), GeneratorExit(), BrokenPipeError()], ids=repr)
+@pytest.mark.parametrize("code", [0, 7])
+@pytest.mark.parametrize(("at", "rounds"), [("start", 0), ("note", 0), ("round", 1), ("end", 2)])
+def test_an_observer_that_exits_stops_a_run_that_can_be_resumed(at, rounds, code, whole, tiny, tmp_path):
+    exiting = Listening(at, SystemExit(code))
+    with pytest.raises(RunStopped) as stopped:
+        run(tiny(**NOTED), tmp_path / "run", observers=[exiting])
+    assert isinstance(stopped.value, SystemExit)
+    assert (stopped.value.code, stopped.value.result.rounds) == (code, rounds)
+    assert exiting.of("end") == [stopped.value.result]
+    assert Result.open(tmp_path / "run").state == ("completed" if at == "end" else "stopped")
+    assert resume(tmp_path / "run").sha256 == whole.sha256
+
+
+def test_an_exit_after_the_last_round_leaves_a_scored_model(tiny, tmp_path):
+    with pytest.raises(RunStopped) as stopped:
+        run(tiny(federation={"rounds": 1}), tmp_path / "run", observers=[Listening("round", SystemExit())])
+    assert stopped.value.result.state == "completed"
+    assert stopped.value.result.saved_metrics
+
+
+@pytest.mark.parametrize("error", [ValueError("no room"), GeneratorExit(), BrokenPipeError()], ids=repr)
 @pytest.mark.parametrize("at", CALLS)
 def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(
     at: str, error: BaseException, whole: Result, tiny: Callable[..., Experiment], tmp_path: Path

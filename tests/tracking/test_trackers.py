@@ -194,6 +194,21 @@ def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
 
 
 @pytest.mark.track
+@pytest.mark.extra
+@pytest.mark.filterwarnings("ignore")
+def test_wandb_logs_into_the_open_run_of_a_sweep(tiny, tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    wandb = pytest.importorskip("wandb")
+    experiment = tiny(tracking={"observers": ["wandb"]})
+    with wandb.init(mode="offline", dir=tmp_path, settings=wandb.Settings(sweep_id="sweep", silent=True)) as trial:
+        for seed in (0, 1):
+            result = run(experiment.replace(experiment={"seed": seed}), tmp_path / str(seed))
+            assert trial.summary["loss"] == result.metrics["loss"]
+        assert wandb.run is trial
+    wandb.teardown()
+
+
+@pytest.mark.track
 @pytest.mark.filterwarnings("ignore")
 def test_mlflow_takes_any_name_of_a_metric():
     validation = pytest.importorskip("mlflow.utils.validation")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dis
+import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import partial
 from types import CellType, CodeType, FunctionType, SimpleNamespace
@@ -36,6 +38,8 @@ def fields_read(function: FunctionType, name: str, options: Any, is_global: bool
     >>> fields_read(lambda: args.lr, "args", Namespace(lr=0.1, resume=True))
     {'.lr': 0.1}
     """
+    if is_config(options):
+        return _config_fields_read(function, name, options, is_global)
     has_keys = type(options) is dict
     if not (has_keys or type(options) in (Namespace, SimpleNamespace) or is_dataclass(type(options))):
         return {}
@@ -50,6 +54,31 @@ def fields_read(function: FunctionType, name: str, options: Any, is_global: bool
         suffix = f"[{access.field!r}]" if has_keys else f".{access.field}"
         fields[suffix] = values.get(access.field, ABSENT_FIELD)
     return fields
+
+
+def _config_fields_read(function: FunctionType, name: str, config: Any, is_global: bool) -> dict[str, object]:
+    """Like `fields_read`, for options whose fields are both attributes and keys."""
+    values = config_values(config)
+    fields = {}
+    for access in _accesses_of(function, name, is_global, visited=set()):
+        if access is None or not (access.field in values or access.is_optional):
+            return {}
+        fields[f".{access.field}"] = values.get(access.field, ABSENT_FIELD)
+    return fields
+
+
+def is_config(value: object) -> bool:
+    """Return whether a value is a container of OmegaConf, as Hydra passes one, without importing that."""
+    return type(value).__module__ in ("omegaconf.dictconfig", "omegaconf.listconfig")
+
+
+def config_values(config: Any) -> dict[object, object]:
+    """Return the values of such a container with interpolations resolved, except those that cannot be read."""
+    values = {}
+    for key in config if isinstance(config, Mapping) else range(len(config)):
+        with suppress(sys.modules["omegaconf.errors"].OmegaConfBaseException):  # such as the missing value "???"
+            values[key] = config[key]
+    return values
 
 
 def narrow_options(

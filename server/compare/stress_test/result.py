@@ -10,6 +10,7 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.atomic import write_json, write_text
+from fedgen.files.local_path import anchoring
 from fedgen.server.compare.caveats import ENDED_EARLY
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.stress_test.criteria import (
@@ -58,6 +59,7 @@ class Matrix:
     notes: list[str]
 
 
+@anchoring("folder")
 @dataclass(frozen=True)
 class StressResult:
     """The scores of aggregation rules under the attacks of a stress test. Printing it shows the table.

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, PicklableException
 from fedgen.machine.device import has_lost_gpu
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.pools.system_limits import exhausted_memory
@@ -59,7 +59,7 @@ class RankFailure:
         return not self.lost_gpu and any(words in self.reason for words in PEER_HAS_LEFT)
 
 
-class GroupBroken(BaseException):
+class GroupBroken(PicklableException):
     """The group is no longer usable. It is no `Exception`, so that no handler blames a client or a component for it."""
 
     def __init__(self, failure: RankFailure) -> None:

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.machine.linux import descriptor_path, memory_file
 from fedgen.server.pools.system_limits import soft_limit
 
@@ -174,7 +175,8 @@ def _pack(record: object) -> tuple[list[memoryview], list[SharedMessage]]:
     buffers: list[memoryview] = []
     written = BytesIO()
     pickler = _Pickler(written, lambda buffer: buffers.append(buffer.raw()))
-    pickler.dump(record)
+    with leaving_objects_out():
+        pickler.dump(record)
     parts = [written.getbuffer(), *buffers]
     sizes = b"".join(COUNT.pack(each) for each in (len(parts), *(part.nbytes for part in parts)))
     aligned = []

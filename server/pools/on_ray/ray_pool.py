@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from fedgen.basics.leaves import LeafPlaceholder, RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote_tensors import portable
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
 from fedgen.machine.faults import MachineFault
@@ -146,7 +147,8 @@ class RayPool(RaySupervisor):
         relays = {slot.node: slot.actor for slot in idle}
         outline, tensors = self._broadcasts.of(portable(shared), list(relays.values()))
         outline, handles = extract_leaves(outline, self._ray.ObjectRef)
-        return SharedInput(self._ray.cloudpickle.dumps((task, outline)), tensors, handles)
+        with leaving_objects_out():
+            return SharedInput(self._ray.cloudpickle.dumps((task, outline)), tensors, handles)
 
     def room_bytes(self, nodes: Sequence[Node]) -> int | None:
         """Return how much client state may stay with the workers; None if that is the coordinator's memory."""
@@ -232,7 +234,8 @@ class RayPool(RaySupervisor):
 
         outline = with_leaves(portable(item), self._ray.ObjectRef, placeholder)
         call = slot.actor.answer.options(num_returns=1 + job.max_references)
-        return call.remote(job.max_references, job.shared.pickled, outline, *job.shared.handles, *item_handles)
+        with leaving_objects_out():
+            return call.remote(job.max_references, job.shared.pickled, outline, *job.shared.handles, *item_handles)
 
     def _receive(self, job: MapJob[SharedInput], slot: WorkerSlot, flight: SentBlock) -> None:
         """Take a result. Errors in the blocks of abandoned calls before the current `job` are ignored."""

@@ -15,6 +15,7 @@ from typing import Literal
 from fedgen.basics.notes import Note, Topic
 from fedgen.clients.readers import sources_of
 from fedgen.clients.worker import WorkerStartup, introduction
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.errors import GPU_ASSERTION, FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.lazy_samples import reads_on_demand
@@ -221,7 +222,8 @@ class RaySupervisor:
 
         limits = {"max_restarts": 0, "max_task_retries": 0, "concurrency_groups": {PULSE: 1}}
         self._actor = self._ray.remote(**limits)(RayWorker)
-        self._sent_setup = self._ray.put(self._setup)
+        with leaving_objects_out():
+            self._sent_setup = self._ray.put(self._setup)
         self._slots = [self._start_worker() for _ in range(workers)]
         end_idle_workers(self._ray, but=self._room.taken if self._setup.is_trial else None)
 

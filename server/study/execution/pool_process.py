@@ -20,6 +20,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from fedgen.custom.objects import leaving_objects_out
 from fedgen.machine.device import environment_for_gpu
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, wait_and_describe_exit
 from fedgen.server.pools.local.fork_server import fork_server, has_fresh_server, spawn
@@ -68,7 +69,7 @@ class PoolProcess:
 
     def send(self, message: RunJob | ProcessCall | Share | None) -> None:
         """Send a run, a function to call, a new share of the cores, or None to let the process exit."""
-        with suppress(OSError):  # the process has died, which `receive` notices
+        with suppress(OSError), leaving_objects_out():  # the process may have died, which `receive` notices
             self.connection.send(message)
 
     def receive(self) -> RunMessage | None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
-from fedgen.custom.object_names import replace_objects_by_names
+from fedgen.custom.object_names import plain_settings, replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
@@ -31,7 +31,7 @@ from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.store import file_names
 from fedgen.server.study.execution.concurrency import AtOnce
 from fedgen.server.study.planning.colliding_objects import tell_apart
-from fedgen.server.study.planning.inputs import read_tables
+from fedgen.server.study.planning.inputs import as_plain_list, read_tables
 from fedgen.server.study.planning.points import check_point_count
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.progress import study_view
@@ -123,7 +123,7 @@ def stress(
 
 
 def _as_list(given: object) -> list[Any]:
-    return list(given) if isinstance(given, Sequence) and not isinstance(given, str) else [given]
+    return values if isinstance(values := as_plain_list(given), list) else [given]
 
 
 def run_stress(
@@ -223,8 +223,7 @@ def _apply_request(tables: Table, source: str, request: StressRequest) -> Experi
 
 def _list_seeds(request: StressRequest, experiment: Experiment, source: str) -> list[int]:
     """Return the distinct seeds of the test, which are validated like those of a sweep."""
-    written = list(request.seeds) if isinstance(request.seeds, Sequence) else request.seeds
-    sweep = parse_sweep({"seeds": written}, source)
+    sweep = parse_sweep({"seeds": plain_settings(as_plain_list(request.seeds))}, source)
     check_point_count(sweep, source)
     seeds = sweep.seeds or [experiment.experiment.seed]
     if isinstance(seeds, int):

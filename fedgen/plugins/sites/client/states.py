@@ -22,7 +22,7 @@ from torch import Tensor
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.errors import FedgenError, SettingError, suggest
+from fedgen.errors import FedgenError, PicklableException, SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.files.atomic import atomic_path
 from fedgen.files.shared.outages import exists, list_folder
@@ -337,7 +337,7 @@ def _write(path: Path, *parts: bytes) -> None:
         file.writelines(parts)
 
 
-class LogBehind(Exception):
+class LogBehind(PicklableException, Exception):
     """The site has `received` a different number of bytes of the update log than the server assumes."""
 
     def __init__(self, received: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from math import inf
+from os import PathLike
 from pathlib import Path
 
 import numpy as np
@@ -49,7 +50,7 @@ from fedgen.server.store.stored_run import StoredRun
 
 @unavailable_as_setting_error()
 @also_without_gpu
-def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None = None) -> Audit:
+def audit(run: str | PathLike[str], columns: Sequence[str] = (), out: str | Path | None = None) -> Audit:
     """Attack a run's model or generator, measure its noise, and write audit.html and audit.json.
 
     Args:

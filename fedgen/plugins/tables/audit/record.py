@@ -9,6 +9,7 @@ from typing import Literal
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
+from fedgen.files.local_path import anchoring
 from fedgen.plugins.tables.audit.findings import AttackFinding, CanaryResult, Copies, MeasuredNoise
 from fedgen.plugins.tables.audit.membership_inference import NeighbouringDatasets
 from fedgen.server.formatting import format_count, join_words, upper_first
@@ -79,6 +80,7 @@ class Released:
     delta: float | None
 
 
+@anchoring("page")
 @dataclass(frozen=True)
 class Audit:
     """The privacy audit of a run's release.
