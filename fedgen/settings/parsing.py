@@ -92,7 +92,7 @@ def parse_values(text: str) -> tuple[str, list[Any]]:
     (('training.optimizer.lr', [0.01, 0.1]), ('model.hidden', [[64, 32], [128]]))
     """
     path, values = _split_override(text)
-    pieces = re.findall(r"""(?:"[^"]*"|'[^']*'|\[[^\]]*(?:\[[^\]]*\][^\]]*)*\]|\{[^}]*\}|[^,])+""", values)
+    pieces = re.findall(r"""(?:"[^"]*"|(?<!\w)'[^']*'|\[[^\]]*(?:\[[^\]]*\][^\]]*)*\]|\{[^}]*\}|[^,])+""", values)
     return path, [_value_of(path, piece.strip()) for piece in pieces] or [""]
 
 

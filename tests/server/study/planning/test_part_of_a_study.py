@@ -18,6 +18,7 @@ from fedgen.server.study.planning.overrides import override_sweep
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import parse_values
 
 LR, MU = "training.optimizer.lr", "training.proximal"
 WHEN = [{"case": {"label": "b"}, "set": {MU: 0.1}}, {"case": {"label": "c"}, "set": {MU: 0.2}}]
@@ -74,6 +75,10 @@ def test_without_labelled_cases_the_label_names_the_runs() -> None:
     assert [each.experiment.label for each in experiments(table, {"experiment.label": ["mine"]})] == ["mine"] * 2
     with pytest.raises(SettingError, match=r"there are none; experiment\.label names a run"):
         experiments(table, {"label": ["a", "b"]})
+
+
+def test_an_apostrophe_in_a_label_is_no_quote() -> None:
+    assert parse_values("label=GGEUR's code,fedgen's form,'a, b'")[1] == ["GGEUR's code", "fedgen's form", "a, b"]
 
 
 def test_the_refusal_shows_how_to_quote_a_comma(file: str, capsys: pytest.CaptureFixture[str]) -> None:
