@@ -1,5 +1,6 @@
 """Credentials are hidden wherever settings are shown, and ordinary settings and source code are left alone."""
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -25,12 +26,55 @@ KEY = "hf_" + "Zq8Lw3Rk4Tn7Vb61Qx90"
         ["--set", 'model={name = "nets:Net", password = "Zq8Lw3 and more"}'],
         ["--set", "model.url=https://models.example/a?access_token=Zq8Lw3&size=3"],
         [KEY],
+        ["--password", "Zq8Lw3"],
+        ["--token", "Zq8Lw3"],
+        ["--db-pass=Zq8Lw3"],
+        ["--api-key", "Zq8Lw3Rk4", "--api-key", "Zq8Lw3Tn7"],
+        ["--set", "model.password=two Zq8Lw3"],
+        ["--set", 'model={name = "nets:Net", api_keys = ["a", "Zq8Lw3"]}'],
+        ["--config", '{"api_key": "Zq8Lw3"}'],
+        ["--header", "Authorization: Bearer Zq8Lw3Rk4Tn7"],
+        ["--db", "postgresql://ann:p@Zq8Lw3@db.example/x"],
+        ["sk-" + "proj-Zq8Lw3_Rk4Tn7Vb61Qx90"],
     ],
 )
 def test_a_command_line_loses_its_credentials(arguments):
     masked = mask_command_line(arguments)
     assert "Zq8Lw3" not in " ".join(masked)
     assert mask_command_line(masked) == masked
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "password = 481632",
+        'password = """481632"""',
+        'auth = ["ann", "x481632x"]',
+        'pem = """-----BEGIN PRIVATE' + ' KEY-----\nMIIE481632\n-----END PRIVATE KEY-----"""',
+        'headers = { Authorization = "Basic Yw481632" }',
+    ],
+)
+def test_a_file_and_its_settings_lose_the_same_credentials(line):
+    assert "481632" not in mask_text(line) + repr(mask_settings(tomllib.loads(line)))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("forward_pass", "fast"),
+        ("cache_key", "resnet18-imagenet-v2"),
+        ("label_key", "Diagnosis at discharge"),
+        ("token_pooling", "mean_of_last_4_layers"),
+        ("token_model", "bert-base-uncased-v2"),
+        ("api_key_env", "OPENAI_API_KEY"),
+        ("auth", "none"),
+        ("baseline", "sk-learn-logistic-regression"),
+    ],
+)
+def test_an_option_that_is_named_like_a_credential_stays(name, value):
+    assert mask_settings({name: value}) == {name: value}
+    assert mask_command_line([f"model.{name}={value}"]) == [f"model.{name}={value}"]
+    assert line_of_key(f"{name} = {value!r}".encode()) is None
 
 
 def test_ordinary_settings_stay():
@@ -50,6 +94,18 @@ def test_ordinary_settings_stay():
         ("login(password='h0rse-battery')", True),
         ("os.environ['WANDB_API_KEY'] = '0a1b2c3d4e5f'", True),
         ("options = {'api_key': '0a1b2c3d4e5f'}", True),
+        ("PASSWORD = 'swordfish'", True),
+        ("user, password = 'ann', b'h0rse$battery'", True),
+        ("def connect(host, password='h0rse-battery'): ...", True),
+        ("key = os.getenv('API_KEY', '0a1b2c3d4e5f')", True),
+        ("parser.add_argument('--api-key', default='0a1b2c3d4e5f')", True),
+        ("get(url, auth=('ann', 'h0rse-battery'))", True),
+        ("connect('sql://ann:h0rse%40battery@db/x')", True),
+        ("hf_AutoModelForImageClassification = None", False),
+        ("is_key = line.endswith('PRIVATE KEY-----')", False),
+        ("url = 'sql://ann:DB_PASSWORD@db/x'", False),
+        ("prompts = {'password': 'Enter the password'}", False),
+        ("Client(api_key='not-needed')", False),
         ("TOKEN = os.environ['HF_TOKEN']", False),
         ("TOKEN_VARIABLE = 'HF_TOKEN_2'", False),
         ("HF_TOKEN = 'hf_xxxxxxxxxxxxxxxxxxxx'", False),

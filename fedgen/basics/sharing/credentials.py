@@ -26,8 +26,11 @@ AT_THE_END = re.compile(rf"(^|_)({WORDS})$")
 ENDS_IN_KEY = re.compile(r"(^|_)keys?$")
 KNOWN_FILES = {"kaggle.json", "tokens.json"}
 KEY_SUFFIXES = {".env", ".jks", ".kdbx", ".key", ".keytab", ".p12", ".pem", ".pfx", ".ppk"}
-URL_WITH_PASSWORD = re.compile(r"(?P<user>://[^/\s:@]*:)(?P<password>[^/\s@]+)@")
-KNOWN_KEY = re.compile(r"\b(sk-|hf_|gh[pous]_|xox[bp]-|AKIA|AIza)[A-Za-z0-9-]{16}[\w-]*|PRIVATE KEY-----")
+URL_WITH_PASSWORD = re.compile(r"(?P<user>://[^/\s:@]*:)(?P<password>[^/\s@]+(@[\w!$%*+.-]+)*)@")
+KNOWN_KEY = re.compile(
+    r"\b((hf_|gh[pous]_)[A-Za-z0-9-]{16}|(sk-(?!learn)|github_pat_|xox[bp]-|AKIA|AIza)[\w-]{16})[\w-]*"
+    r"|(?<=\bBearer )(?=[\w.-]*\d)[\w.+/=-]{12,}|PRIVATE KEY-----((\s|\\n)+[\w+/=]+)*"
+)
 PRIVATE_KEY = re.compile(rb'PRIVATE KEY( BLOCK)?-----(\s|\\n)+[\w+/]|"private_key"\s*:\s*"[^"]|PuTTY-User-Key-File-\d')
 
 UNAMBIGUOUS = re.compile(
@@ -43,7 +46,7 @@ DOTTED_NAME = re.compile(r"[a-z_]{1,24}\d{0,2}([./][a-z_]{0,24}\d{0,2})+")
 """The key of a tensor or a metric, such as "layer4.0.conv1.weight"."""
 
 
-def _in_snake_case(name: str) -> str:
+def in_snake_case(name: str) -> str:
     return re.sub(r"[\W_]+", "_", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)).lower()
 
 
@@ -53,21 +56,16 @@ def is_credential(name: str, value: object) -> bool:
     >>> [is_credential(name, "x") for name in ("HF_TOKEN", "apiKey", "PAD_TOKEN", "token_mixer", "trigger_token")]
     [True, True, False, False, False]
     """
-    text = value.decode("latin-1") if isinstance(value, bytes) else value
-    has_key = isinstance(text, str) and (URL_WITH_PASSWORD.search(text) or KNOWN_KEY.search(text))
-    return bool(has_key) or is_named_credential(name, text)
-
-
-def is_named_credential(name: str, value: object) -> bool:
-    """Return whether a variable has the name of a credential, and a value that may be one."""
     if value is None or isinstance(value, int | float | ModuleType) or callable(value):
         return False
-    name = _in_snake_case(name)
+    name = in_snake_case(name)
     if UNAMBIGUOUS.search(name) or (AT_THE_END.search(name) and not name.endswith("token")):
         return True
+    if isinstance(value, bytes):
+        value = value.decode("latin-1")
     if not isinstance(value, str):
         return False
-    if name.endswith("_pass"):
+    if name.endswith("_pass") or URL_WITH_PASSWORD.search(value) or KNOWN_KEY.search(value):
         return True
     is_key = len(value) >= SHORTEST_KEY and ENDS_IN_KEY.search(name) and not DOTTED_NAME.fullmatch(value)
     is_long_with_digits = len(value) >= SHORTEST_KEY and re.search(r"\d", value)
@@ -100,7 +98,7 @@ def in_command_line(arguments: Iterable[str]) -> dict[str, str]:
         option: value
         for option, value in pairwise(words)
         if option.startswith("--") and not value.startswith("-") and len(value) >= SHORTEST_SECRET
-        if UNAMBIGUOUS.search(_in_snake_case(option)) or KNOWN_KEY.match(value)
+        if UNAMBIGUOUS.search(in_snake_case(option)) or KNOWN_KEY.match(value)
     }
 
 
@@ -110,7 +108,7 @@ def is_credential_file(path: Path) -> bool:
     >>> [is_credential_file(Path(name)) for name in ("client_secret_1.json", "my_secrets.py", "secret_sharing.py")]
     [True, True, False]
     """
-    stem = _in_snake_case(path.stem)
+    stem = in_snake_case(path.stem)
     if path.suffix in (".py", ""):
         return bool(AT_THE_END.search(stem))
     is_known = path.suffix.lower() in KEY_SUFFIXES or path.name in KNOWN_FILES
