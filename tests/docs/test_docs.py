@@ -370,10 +370,10 @@ def test_the_documents_stay_short() -> None:
     def words(paths: list[Path]) -> int:
         return sum(len(TABLE.sub("", path.read_text()).split()) for path in paths)
 
-    assert words([README]) <= 1280
-    assert words([ROOT / "CONTRIBUTING.md"]) <= 4400
-    assert words(GUIDES) <= 23_900
-    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 58_300
+    assert words([README]) <= 1250
+    assert words([ROOT / "CONTRIBUTING.md"]) <= 4500
+    assert words(GUIDES) <= 20_000
+    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 53_500
 
 
 def test_the_configuration_pages_have_every_section_and_kind() -> None:
