@@ -13,7 +13,15 @@ from fedgen.files.keys import paths
 from fedgen.plugins.sites.client.check import Trial
 from fedgen.plugins.sites.client.gate import Gate
 from fedgen.plugins.sites.client.ledger import STOPPED, composed_epsilon, total_costs
-from fedgen.plugins.sites.client.offer import SHOWN_DIGITS, SOURCE, Offer, pretrained_in, shares_noise, smallest_cohort
+from fedgen.plugins.sites.client.offer import (
+    SHOWN_DIGITS,
+    SOURCE,
+    Offer,
+    class_statistics_of,
+    pretrained_in,
+    shares_noise,
+    smallest_cohort,
+)
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.tables.schema import Schema
 from fedgen.settings.parsing import tables_of
@@ -23,6 +31,12 @@ MAX_LISTED = 12
 
 MAX_PROTECTIVE_EPSILON = 20.0
 """The largest epsilon that the page still describes as protection, at a delta no larger than the site's own."""
+
+CLASS_STATISTICS = {
+    "exact": "The exact mean and covariance of each class, which identify every sample in it.",
+    "noisy": "The mean and covariance of each class, with noise.",
+    "summed": "The mean and covariance of each class, within a secure sum.",
+}
 
 
 def describe_offer(site: Site, trial: Trial) -> dict[str, str]:
@@ -71,6 +85,8 @@ def _describe_outputs(trial: Trial, traits: Traits) -> Iterator[str]:
     gate = trial.gate
     by_class = ", also per class" if gate.allow.reveals_labels else ""
     yield f"The number of samples{by_class}, and whether the file matches the schema."
+    if statistics := class_statistics_of(gate.federation.experiment):
+        yield CLASS_STATISTICS[statistics]
     if gate.gossips:
         yield "A model that was trained on them."
     elif question_of(gate.federation.method):
@@ -85,7 +101,8 @@ def _describe_outputs(trial: Trial, traits: Traits) -> Iterator[str]:
         yield "The training loss."
     if gate.evaluation_rounds:
         yield f"Metrics on the held-out samples, {format_count(len(gate.evaluation_rounds), 'time')}."
-    yield "Never a sample itself."
+    if statistics != "exact":  # those of one or two samples determine them
+        yield "Never a sample itself."
 
 
 def _describe_readers(site: Site, trial: Trial) -> str:

@@ -97,3 +97,21 @@ def test_a_question_is_not_described_as_training(tmp_path: Path) -> None:
     assert "train" not in " ".join([*trial.sentences, words["With whom"]]).lower()
     assert words["What protects it"].startswith("Groups of fewer than 10 rows are withheld")
     assert not missing(words["What is new"], "everything", "method 'sgd'")
+
+
+@pytest.mark.parametrize(
+    ("ggeur", "privacy", "words"),
+    [
+        ({}, {}, "exact mean and covariance of each class, which identify every sample"),
+        ({"epsilon": 4.0, "clip": 5.0}, {}, "covariance of each class, with noise"),
+        ({}, {"sums": "secure"}, "covariance of each class, within a secure sum"),
+    ],
+)
+def test_the_page_says_how_class_statistics_leave(
+    site: Site, tmp_path: Path, ggeur: dict[str, float], privacy: dict[str, str], words: str
+) -> None:
+    site = sites.site(tmp_path, "basel", {"tell": ["label_counts", "class_statistics"]})
+    page = explained(site, training={"wrappers": [{"name": "ggeur", **ggeur}]}, privacy=privacy)
+    assert words in page["What leaves this site"]
+    assert ("Never a sample" in page["What leaves this site"]) == ("exact" not in words)
+    assert "covariance" not in explained(site)["What leaves this site"]
