@@ -23,6 +23,7 @@ from pathlib import Path
 from traceback import TracebackException, walk_tb
 
 from fedgen.basics.debugging import raise_if_debugging
+from fedgen.basics.sharing.masking import mask_text
 from fedgen.custom.bugs import IS_BUG, is_bug
 from fedgen.custom.origin import cell_of, is_user_code
 from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError
@@ -132,7 +133,7 @@ DEVICE_ADVICE = (
 
 def describe_exception(error: BaseException) -> ExceptionText:
     """Describe an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
-    text = f"{type(error).__name__}: {error!s}"
+    text = f"{type(error).__name__}: {mask_text(str(error))}"
     place = place_of(error)
     if place:
         text = f"{place}: {text}"

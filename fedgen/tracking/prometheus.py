@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.notes import Topic
+from fedgen.basics.sharing.masking import mask_text
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.linux import resident_bytes
@@ -147,7 +148,7 @@ class PrometheusMetrics:
             try:
                 self._push(self.gateway)
             except OSError as error:
-                problem = f"metrics do not reach {self.gateway} ({error})"
+                problem = mask_text(f"metrics do not reach {self.gateway} ({error})")
                 self.plan.note(
                     Topic.REPORTING.warning(f"{problem}; the run keeps retrying, so start the gateway at that address")
                 )

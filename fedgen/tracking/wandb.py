@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from io import BytesIO
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field
 
+from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.registry import register
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.result import Result
@@ -47,17 +49,21 @@ class Wandb(Tracker):
             return WandbLog(trial, _last_round_in(marker, default=-inf), marker)
         if plan.run_id in _OPEN:
             _OPEN.pop(plan.run_id).finish()
-        run = _OPEN[plan.run_id] = wandb.init(
-            project=self.project or _convert_to_project(plan.title),
-            name=plan.folder.name,
-            id=plan.run_id,
-            dir=str(plan.folder),
-            config=settings(plan.experiment),
-            mode=self.mode,
-            resume="allow" if self.mode == "online" else None,
-            reinit="create_new",  # leaves other runs of this process alone
-            settings=wandb.Settings(silent=True, console="off"),
-        )
+        arguments, sys.argv = sys.argv, mask_command_line(sys.argv)  # which W&B records
+        try:
+            run = _OPEN[plan.run_id] = wandb.init(
+                project=self.project or _convert_to_project(plan.title),
+                name=plan.folder.name,
+                id=plan.run_id,
+                dir=str(plan.folder),
+                config=settings(plan.experiment),
+                mode=self.mode,
+                resume="allow" if self.mode == "online" else None,
+                reinit="create_new",  # leaves other runs of this process alone
+                settings=wandb.Settings(silent=True, console="off"),
+            )
+        finally:
+            sys.argv = arguments
         run.define_metric("*", step_metric="round")
         # An offline run has no summary to resume from, and a kill may fall between a checkpoint and its log entry.
         marker = plan.folder / "wandb" / "last-round.txt"

@@ -9,6 +9,9 @@ import fedgen
 from fedgen import Experiment
 from fedgen.basics.sharing.masking import line_of_key, mask_command_line, mask_settings, mask_text
 from fedgen.server.pools.project.snapshot import snapshot_for
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
+from fedgen.tracking.observer import Observer
 from fedgen.tracking.tracker import settings
 
 ROOT = Path(__file__).parents[2]
@@ -162,3 +165,23 @@ def test_a_script_with_a_key_travels_only_if_it_is_imported(tmp_path, monkeypatc
     snapshot = snapshot_for(Experiment(model="lazy_nets:net"), [str(tmp_path)], is_remote=True)
     sent = {path.name for path in snapshot.files if path.parent == tmp_path}
     assert sent == {"lazy_nets.py", "lazy_options.py", "plotting.py"}
+
+
+def test_the_names_of_a_studys_runs_have_no_password():
+    grid = {"data.dataset.path": [f"https://ann:h0rse{number}@data.example/a.csv" for number in (1, 2)]}
+    tables = {"data": {"dataset": {"name": "table", "path": "a.csv"}, "clients": 2}}
+    names = {run.name for run in plan_runs(tables, parse_sweep({"grid": grid}, "a.toml"), "a.toml")}
+    assert len(names) == 2
+    assert "h0rse" not in str(names)
+
+
+class Unreachable(Observer):
+    def round(self, *arguments):
+        raise ConnectionError("cannot reach https://ann:" + "h0rse@board.example")
+
+
+def test_a_quoted_error_has_no_password(tmp_path):
+    experiment = Experiment(data={"clients": 2}, federation={"rounds": 1}, tracking={"report": False})
+    fedgen.run(experiment, tmp_path / "run", observers=[Unreachable()], progress=False)
+    for name in ("result.json", "events.jsonl"):
+        assert "https://ann:***@board.example" in (tmp_path / "run" / name).read_text()

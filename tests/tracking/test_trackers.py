@@ -178,7 +178,9 @@ def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..
 @pytest.mark.filterwarnings("ignore")
 def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
     monkeypatch.delenv("WANDB_ERROR_REPORTING", raising=False)
+    monkeypatch.setattr("sys.argv", ["train.py", "--password", "h0rse-battery"])
     result = tracked("wandb")
+    assert not [file for file in result.folder.glob("wandb/*/*.wandb") if b"h0rse" in file.read_bytes()]
     assert not [thread.name for thread in threading.enumerate() if "Otel" in thread.name], "these send telemetry"
     runs, accuracy = set(), dict[int, float]()
     for file in sorted(result.folder.glob("wandb/offline-run-*/*.wandb")):

@@ -15,6 +15,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 
 from fedgen.basics.json_types import Table
+from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
@@ -227,7 +228,7 @@ def _name_points(all_points: Sequence[Point], sweep: Sweep) -> list[tuple[str, P
     labels = {}
     for key in {key for point in all_points for key in point}:
         values = [point[key] for point in all_points if key in point]
-        for value, label in zip(values, format_distinctly(values), strict=True):
+        for value, label in zip(values, format_distinctly(mask_settings(values, key)), strict=True):
             labels[key, as_hashable(value)] = f"{short_keys.get(key, key)}={label}"
     named_points = []
     for point in all_points:
