@@ -125,6 +125,8 @@ def load_embeddings(path: Path, learned: Sequence[str] = ()) -> StoredEmbeddings
         arrays = read_arrays(path, ("x_train", "x_test", *learned))
     except DAMAGE:
         return None
+    with suppress(OSError):
+        path.chmod(0o600)  # earlier versions followed the umask
     x, test_x, *others = map(torch.from_numpy, arrays.values())
     return StoredEmbeddings(x, test_x, dict(zip(learned, others, strict=True)))
 

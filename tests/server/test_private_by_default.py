@@ -5,7 +5,7 @@ import os
 import pytest
 import torch
 
-from fedgen.data.archive import StoredEmbeddings, store_embeddings
+from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.sites.client.site_file import SiteFile
 from fedgen.plugins.sites.server.sites_file import begin_site
@@ -48,3 +48,6 @@ def test_a_sites_state_is_private(exists, tmp_path):
 def test_cached_embeddings_are_private(tmp_path):
     store_embeddings(tmp_path / "cache.npz", StoredEmbeddings(torch.ones(2, 3), torch.ones(1, 3), {}))
     assert (tmp_path / "cache.npz").stat().st_mode & 0o777 == 0o600
+    (tmp_path / "cache.npz").chmod(0o644)
+    assert load_embeddings(tmp_path / "cache.npz")
+    assert (tmp_path / "cache.npz").stat().st_mode & 0o777 == 0o600, "also one that an earlier version wrote"
