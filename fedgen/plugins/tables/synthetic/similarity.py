@@ -305,6 +305,7 @@ def _fit_and_score(train: Mapping[str, Array], test: Mapping[str, Array], label:
     coded = [_category_codes(train[name], test[name]) for name in columns]
     categorical = [0 < size <= MAX_CATEGORIES for _, _, size in coded]
     x, test_x = (np.stack([codes[part] for codes in coded], 1).astype(np.float64) for part in (0, 1))
+    x[:, np.isnan(x).all(0)] = 0  # scikit-learn cannot bin a column without a value
     if numbers:
         regressor = HistGradientBoostingRegressor(random_state=0, categorical_features=categorical)
         return float(r2_score(test[label], regressor.fit(x, train[label]).predict(test_x)))

@@ -12,7 +12,7 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.synthetic.exhibits import exhibits_of
 from fedgen.plugins.tables.synthetic.lost_relations import lost_relations
-from fedgen.plugins.tables.synthetic.similarity import likeness
+from fedgen.plugins.tables.synthetic.similarity import likeness, transfer_score
 
 Table = dict[str, Any]
 
@@ -165,3 +165,9 @@ def test_few_rows_cannot_show_the_loss_of_a_weak_relation() -> None:
 
     assert "weaker than 0.50 could not be tested" in words(36)
     assert "could not be tested" not in words(400)
+
+
+def test_a_synthetic_column_without_a_value_is_scored():
+    dose = np.arange(100.0)
+    real = {"dose": dose, "lab": np.where(dose == 3, 7.0, np.nan), "ill": np.where(dose < 50, "no", "yes")}
+    assert transfer_score({**real, "lab": np.full(100, np.nan)}, real, "ill") == 1.0
