@@ -221,5 +221,4 @@ def find_unusable_numbers(cells: Collection[str]) -> tuple[str, str] | None:
     if len(cells_by_unit) < 2:
         alone = "a letter behind the number; write numbers alone"
         return (alone, min(cells)) if all(map(LETTER.fullmatch, cells)) else None
-    first, second, *_ = sorted(cells_by_unit.values())
-    return f"and {first!r} elsewhere, in another unit; write all numbers in one", second
+    return "some numbers in another unit than the rest; write all in one", sorted(cells_by_unit.values())[1]

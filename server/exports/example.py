@@ -35,8 +35,6 @@ class ExampleProgram:
 def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> ExampleProgram:
     """Write the example for a model with this preparation. `schema` is a table's columns.json."""
     intake = preparation.intake
-    if row := intake.example_row(schema):
-        return ExampleProgram(f"{LOAD}print(model.predict([{json.dumps(row, ensure_ascii=False)}]))\n")
     if isinstance(intake, Prompts):
         tokens = f"x = torch.ones(1, {', '.join(map(str, preparation.shape))}, dtype=torch.int64)  # tokens\n"
         return ExampleProgram(f"import torch\n{LOAD}{tokens}print(model.predict(x))\n")
@@ -47,8 +45,8 @@ def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> ExamplePr
         predict = 'print(model.predict(["a text"], encoder.encode))\n'
         code = f"from sentence_transformers import SentenceTransformer\n{LOAD}{encoder}{predict}"
         return ExampleProgram(code, f"`sentence-transformers` for its encoder, and {ALONE}")
-    samples = _samples(intake)
-    imports = "import torch\n" if "torch" in samples else ""
+    samples = _samples(intake, schema)
+    imports = "import torch\n" if samples.startswith("torch") else ""
     if part := _missing_part(intake):
         code = f'{imports}import fedgen\n\nprint(fedgen.predict(".", {samples}).table())\n'
         return ExampleProgram(code, f"and fedgen for {markdown(printable(repr(part)))}, which prepares its samples")
@@ -74,9 +72,11 @@ def _missing_part(intake: InputReader) -> str:
     return "" if name in LEARNED and not isinstance(intake, Embedded) and intake.learned else name
 
 
-def _samples(intake: InputReader) -> str:
+def _samples(intake: InputReader, schema: Mapping[str, Any]) -> str:
     if isinstance(intake, EncodedInputReader):
-        return _samples(intake.inner)
+        return _samples(intake.inner, schema)
+    if row := intake.example_row(schema):
+        return json.dumps([row], ensure_ascii=False)
     if isinstance(intake, ImageInputReader | ArrayInputReader):
         dtype = ", dtype=torch.int64" if isinstance(intake, ArrayInputReader) and intake.whole_numbers else ""
         return f"torch.zeros(1, {', '.join(map(str, intake.shape))}{dtype})"

@@ -10,7 +10,8 @@ from typing import Any
 import torch
 
 from fedgen.basics.amounts import quote_names
-from fedgen.basics.reading_rules import ReadingRules
+from fedgen.data.dataset import Source
+from fedgen.data.embedded.encoded import Encoded
 from fedgen.errors import SettingError
 from fedgen.federation.data.reading import build_source
 from fedgen.files.categories import MIN_CATEGORY_ROWS
@@ -19,7 +20,6 @@ from fedgen.files.keys import get
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store.file_names import COLUMNS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.settings.experiment import Experiment
 
 
 def warn_of_rare_categories(run: Path) -> dict[str, Any]:
@@ -27,10 +27,15 @@ def warn_of_rare_categories(run: Path) -> dict[str, Any]:
     stored = StoredRun(run)
     schema = dict(stored.contents(COLUMNS))
     named = _inferred_categories(stored)
-    if not named or not _may_keep_rare(experiment := Recorded.read(run).experiment({})):
+    if not named:
+        return schema
+    experiment = Recorded.read(run).experiment({})
+    source = build_source(experiment)
+    table: Any = source.inner() if isinstance(source, Encoded) else source
+    if table.rules.merges_rare_categories and experiment.model.weights is None:
         return schema
 
-    frequent = _frequent_categories(experiment)
+    frequent = _frequent_categories(table, data_folder(experiment.runtime.data_dir))
     rare = [name for name, categories in named.items() if not categories <= (frequent or {}).get(name, set())]
     if rare:
         warnings.warn(
@@ -39,15 +44,11 @@ def warn_of_rare_categories(run: Path) -> dict[str, Any]:
             "in a new run without model.weights and data.dataset.reading, which merges them",
             stacklevel=2,
         )
-    if frequent:
-        schema["columns"] = [_narrowed(column, frequent.get(column["name"])) for column in schema.get("columns", ())]
-    return schema
-
-
-def _narrowed(column: dict[str, Any], kept: set[str] | None) -> dict[str, Any]:
-    if kept is None:
-        return column
-    return {**column, "categories": [name for name in column.get("categories", ()) if name in kept]}
+    columns = {column["name"]: column for column in schema.get("columns", ())}
+    columns |= {
+        name: {"name": name, "categories": sorted(named[name] & (frequent or {}).get(name, set()))} for name in rare
+    }
+    return {**schema, "columns": [*columns.values()]}
 
 
 def _inferred_categories(stored: StoredRun) -> dict[str, set[str]]:
@@ -67,19 +68,10 @@ def _inferred_categories(stored: StoredRun) -> dict[str, set[str]]:
     }
 
 
-def _may_keep_rare(experiment: Experiment) -> bool:
-    dataset = experiment.data.dataset
-    rules = ReadingRules(int(str(dataset.params["reading"])))
-    merges = rules.merges_rare_categories if dataset.name == "table" else rules.encodes_current_labels_and_domains
-    return not merges or experiment.model.weights is not None
-
-
-def _frequent_categories(experiment: Experiment) -> dict[str, set[str]] | None:
+def _frequent_categories(table: Source, folder: Path) -> dict[str, set[str]] | None:
     """Read the table again, and return {column: its categories that are not rare}; None if they cannot be counted."""
-    if experiment.data.dataset.name != "table":
-        return None
     try:
-        dataset = build_source(experiment).load(data_folder(experiment.runtime.data_dir))
+        dataset = table.load(folder)
     except (SettingError, OSError):
         return None
     if dataset.schema is None:

@@ -90,22 +90,22 @@ class Encoded(Source):
     ] = 8
 
     def count_clients(self, folder: Path) -> int:
-        return int(self._inner().count_clients(folder))
+        return int(self.inner().count_clients(folder))
 
     def names_owners(self, folder: Path) -> bool:
-        return bool(self._inner().names_owners(folder))
+        return bool(self.inner().names_owners(folder))
 
     def count_owners(self, folder: Path) -> int:
-        return int(self._inner().count_owners(folder))
+        return int(self.inner().count_owners(folder))
 
     def for_regression(self) -> Source:
         table = {"name": self.dataset} if isinstance(self.dataset, str) else self.dataset
-        if table.get("name") not in WITH_KIND or (inner := self._inner()).for_regression() == inner:
+        if table.get("name") not in WITH_KIND or (inner := self.inner()).for_regression() == inner:
             return self
         return replace(self, dataset={**table, "kind": "numbers"})
 
     def has_numeric_targets(self, folder: Path) -> bool:
-        return bool(self._inner().has_numeric_targets(folder))
+        return bool(self.inner().has_numeric_targets(folder))
 
     def load(self, folder: Path) -> Dataset:
         encoding = Encoding(self.encoder, pin_revision(self.parameters, self.revision), self.norm)
@@ -125,13 +125,13 @@ class Encoded(Source):
 
     def _samples(self, folder: Path) -> Dataset:
         """Load the data set that is encoded, with remarks on what encoding does to it."""
-        inner: Dataset = self._inner().load(folder).single()
+        inner: Dataset = self.inner().load(folder).single()
         remarks = []
         if is_random(inner.x) or is_random(inner.test_x):
             remarks.append(f"{inner.name!r} is encoded only once, so its random transforms are drawn once per sample")
             source = find("dataset", str(self._table()["name"]))
             if not ReadingRules(self.reading).encodes_random_samples_as_read and reading_of(parameters(source), 2) == 2:
-                inner = self._inner(reading=2).load(folder).single()  # the draws that stored runs have
+                inner = self.inner(reading=2).load(folder).single()  # the draws that stored runs have
         if is_pretrained(self.encoder) and inner.looks_normalised:
             remarks.append(
                 Topic.DATA_SCALE.warning(
@@ -148,7 +148,8 @@ class Encoded(Source):
             )
         return replace(inner, remarks=(*inner.remarks, *remarks)) if remarks else inner
 
-    def _inner(self, **defaults: object) -> Any:
+    def inner(self, **defaults: object) -> Any:
+        """Build the data set that is encoded."""
         table = defaults | self._table()
         source = find("dataset", str(table["name"]))
         if not ReadingRules(self.reading).encodes_current_imports:

@@ -68,7 +68,8 @@ def _summary(column: Column, x: Array, labels: Array, format_range: RangeFormat,
         value = column.filling.value
         shown = f"{100 * value:.0f} % {column.categories[1]}" if column.categories else span(column, value, value)
         becomes += f", missing values are imputed with the {column.filling.by}"
-        if column.filling.by == "mean" or not min_rows:  # a median is the value of one row
+        rows_behind = len(numbers) - imputed if column.filling.by == "mean" else 1  # a median is one row's value
+        if rows_behind >= min_rows:
             becomes += f", {shown}"
 
     # A column without categories is summarised by its range.

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.json_types import Json
+from fedgen.basics.notes import quoting_cells
 from fedgen.basics.table_file_format import PLAIN, FileForm
 from fedgen.contracts.table import TableSchema
 from fedgen.errors import SettingError
@@ -21,7 +22,6 @@ from fedgen.plugins.tables.rules import Implication, read_rule
 
 if TYPE_CHECKING:
     from fedgen.basics.scaling import Scaling
-
 
 ColumnRole = Literal["feature", "target", "client", "part", "left out", "derived"]
 
@@ -183,11 +183,15 @@ class Schema(TableSchema):
 
     @property
     def sentence(self) -> str:
-        """A summary of how the file was encoded.
+        """A summary of how the file was encoded. An imputed value may be a cell, so `without_cells` omits it.
 
         >>> Schema((Column("age", "feature", width=1), Column("id", "left out", why="an identifier")), 3).sentence
         '1 feature of 1 column; 3 rows with missing values left out; left out: id (an identifier)'
         """
+        text, unquoted = self._describe(with_values=True), self._describe(with_values=False)
+        return text if text == unquoted else quoting_cells(text, unquoted)
+
+    def _describe(self, with_values: bool) -> str:
         used = [column for column in self.columns if column.role == "feature"]
         parts = [
             f"{_count_phrase(sum(column.width for column in used), 'feature')} of {_count_phrase(len(used), 'column')}"
@@ -199,7 +203,7 @@ class Schema(TableSchema):
         parts += [f"{column.name} follows from {column.source}" for column in self.columns if column.source]
         for column in used:
             if column.filling and column.filling.cells:
-                parts.append(_describe_filling(column, column.filling))
+                parts.append(_describe_filling(column, column.filling, with_values))
             if column.unit and column.kind != "number":
                 parts.append(f"{column.name} is read as {column.unit}")
         return "; ".join(parts)
@@ -248,10 +252,10 @@ class Schema(TableSchema):
         return record | ({"declared": True} if self.declared else {})
 
 
-def _describe_filling(column: Column, filling: Filling) -> str:
+def _describe_filling(column: Column, filling: Filling, with_value: bool) -> str:
     marked = "marked, and " if column.gaps else ""
-    value = f"{filling.value:.6g}{f' {column.unit}' if column.unit else ''}"
-    return f"{_count_phrase(filling.cells, 'gap')} of {column.name} {marked}filled with the {filling.by}, {value}"
+    value = f", {filling.value:.6g} {column.unit}".rstrip() if with_value else ""
+    return f"{_count_phrase(filling.cells, 'gap')} of {column.name} {marked}filled with the {filling.by}{value}"
 
 
 def _texts(record: Mapping[str, Any]) -> tuple[str, ...]:

@@ -1,6 +1,8 @@
 """Exports and drafted schemas name no category of fewer than five rows, and earlier runs keep their features."""
 
 import json
+import subprocess
+import sys
 import warnings
 
 import pytest
@@ -134,7 +136,7 @@ def test_the_comments_of_a_draft_quote_no_cell(tmp_path):
     pressure = [f"{117 + row}/{61 + row}" for row in range(100)]
     text = str(draft_schema(write(tmp_path / "a.csv", dose=dose, pressure=pressure), "ill"))
     assert "not numbers" in text
-    assert "one number in each cell" in text
+    assert "two numbers in a cell" in text
     assert "Okafor" not in text
     assert "117/61" not in text
 
@@ -144,3 +146,45 @@ def test_a_reports_overview_has_no_median_as_that_is_a_cell(tmp_path):
     dataset = OwnTable(path=str(table), label="ill", missing="median").load(tmp_path)
     assert "median, 31417" in dataset.overview[0].becomes
     assert dataset.coarse_overview[0].becomes.endswith("imputed with the median")
+
+
+def test_a_column_of_only_rare_categories_is_left_out(tmp_path):
+    table = write(tmp_path / "a.csv", family=[f"Smith{chr(97 + row // 4)}" for row in range(100)])
+    run = train(table, tmp_path / "run")
+    family = json.loads((run / "columns.json").read_text())["columns"][0]
+    assert (family["role"], family["why"]) == ("left out", "only rare categories")
+    assert len(fedgen.predict(run, table).probabilities) == 100
+    assert load(table, ignore=["age"])["family"] == ("other",), "a run needs a feature"
+
+
+def test_the_command_prints_the_warning_without_a_place_in_the_source(tmp_path):
+    run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES), tmp_path / "run", reading=6)
+    command = [sys.executable, "-m", "fedgen.server", "export", run, "--out", tmp_path / "export"]
+    (line,) = subprocess.run(command, capture_output=True, text=True, check=True).stderr.splitlines()
+    assert line.startswith("warning: the export names rare categories of 'diagnosis'")
+
+
+@pytest.mark.parametrize(("reading", "rare"), [(8, []), (7, ["yaws", "zoster"])])
+def test_an_encoded_table_is_merged_and_exported_like_a_plain_one(reading, rare, tmp_path):
+    path = write(tmp_path / "a.csv", diagnosis=DIAGNOSES, ward=["day", "night"] * 50)
+    table = {"name": "table", "path": str(path), "label": "ill"}
+    dataset = {"name": "encoded", "encoder": "torch.nn:Tanh", "dataset": table, "reading": reading}
+    experiment = fedgen.Experiment(
+        data={"dataset": dataset, "clients": 2, "partition": "iid"},
+        federation={"rounds": 1},
+        runtime={"backend": "serial", "data_dir": str(tmp_path)},
+        tracking={"report": False},
+    )
+    warned = export(fedgen.run(experiment, tmp_path / "run").folder, out := tmp_path / "export")
+    assert [name for name in ("yaws", "zoster") if name in (out / "preparation.json").read_text()] == rare
+    assert [each.split(",")[0] for each in warned] == ["the export names rare categories of 'diagnosis'"] * bool(rare)
+    assert f'[{{"diagnosis": "{"gout" if rare else "other"}", "ward": "night"' in (out / "README.md").read_text()
+
+
+@pytest.mark.parametrize(("missing", "others"), [("median", 31_417), ("mean", "")])
+def test_a_report_has_no_imputed_value_that_is_a_cell(missing, others, tmp_path):
+    table = write(tmp_path / "a.csv", income=["", *[31_417] * 4, *[others] * 95])
+    run = train(table, tmp_path / "run", missing=missing)
+    assert f"filled with the {missing}" in (run / "events.jsonl").read_text()
+    overview = json.loads((run / "columns.json").read_text())["overview"]
+    assert "31417" not in (run / "events.jsonl").read_text() + str(overview)

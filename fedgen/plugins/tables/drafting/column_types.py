@@ -263,8 +263,8 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
         return keys, f"from {facts.rows}{remarks}"
 
     # Numbers in a notation that cannot be used are left out, rather than taken for categories.
-    if len(known) > FEW and find_unusable_numbers(known):
-        return {"type": "text"}, "left out: write one number in each cell, and all in the same unit"
+    if len(known) > FEW and (forms := find_unusable_numbers(known)):
+        return {"type": "text"}, f"left out: {forms[0]}"
 
     # Yes or no. The schema names the two spellings unless they are the default ones.
     distinct = {*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known

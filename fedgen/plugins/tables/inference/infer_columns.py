@@ -19,13 +19,13 @@ from fedgen.files.numerals import find_unusable_numbers
 from fedgen.files.table import CellTable, matching_name, number, sort_categories
 from fedgen.files.toml_json import toml_key
 from fedgen.plugins.tables import columns as kinds
-from fedgen.plugins.tables.column_features import CodedColumn, code_column, describe_features, matrix
+from fedgen.plugins.tables.column_features import OTHER, CodedColumn, code_column, describe_features, matrix
 from fedgen.plugins.tables.column_kind import CellForm, ColumnKind
 from fedgen.plugins.tables.columns import CATEGORY
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.cleaning import unify_categories, usable_rows
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings, roles_of
-from fedgen.plugins.tables.inference.rare_categories import earlier_columns, with_final_categories
+from fedgen.plugins.tables.inference.rare_categories import ALL_RARE, earlier_columns, with_final_categories
 from fedgen.plugins.tables.inference.reader_versions import TableReader
 from fedgen.plugins.tables.schema import FILLED, OWN_CATEGORY, Column, Missing, empty_line, impute_missing, missing_mask
 from fedgen.plugins.tables.value_replacements import Same
@@ -55,6 +55,9 @@ def features(
     constant = [name for name in roles.features if name not in wanted and _is_constant(table.columns[name], rows)]
     if len(constant) == len(roles.features):
         constant = []
+    reasons = {
+        name: f"one value in every {'' if len({*table.columns[name]}) == 1 else 'training '}row" for name in constant
+    }
     kept = [name for name in roles.features if name not in constant]
     declared = infer_columns(table, roles, kept, where, missing_policy)
     if merges_rare:
@@ -62,6 +65,10 @@ def features(
             with_final_categories(column, table.columns[column.name], missing_policy.empty, earlier.get(column.name))
             for column in declared
         )
+    all_rare = [each.name for each in declared if each.categories == (OTHER,) and each.name not in wanted]
+    if merges_rare and len(all_rare) < len(declared):
+        declared = tuple(column for column in declared if column.name not in all_rare)
+        reasons |= dict.fromkeys(all_rare, ALL_RARE)
 
     # The columns are encoded as if a schema file had declared them. They become float32 unless that loses digits.
     features = []
@@ -78,12 +85,7 @@ def features(
     ]
     x, used = impute_missing(matrix(features, fine=needs_float64), described, missing_policy.training, where)
 
-    left_out = {
-        name: Column(
-            name, "left out", why=f"one value in every {'' if len({*table.columns[name]}) == 1 else 'training '}row"
-        )
-        for name in constant
-    }
+    left_out = {name: Column(name, "left out", why=why) for name, why in reasons.items()}
     return x, left_out | {column.name: column for column in used}, declared
 
 

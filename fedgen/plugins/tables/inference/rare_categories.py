@@ -13,6 +13,9 @@ from fedgen.plugins.tables.column_features import OTHER, parser_of
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.new_rows import TableForm
 
+ALL_RARE = "only rare categories"
+"""The reason for leaving out a column that merging has made constant."""
+
 
 def merge_rare(categories: Sequence[str], rows_by_cell: Mapping[str, int], empty: Collection[str]) -> list[str] | None:
     """Return the categories with "other" in place of the rare ones, or None if none is rare. Missing values stay.
