@@ -105,6 +105,8 @@ def _split_override(text: str) -> tuple[str, str]:
 
 def _value_of(path: str, text: str) -> Any:
     """Parse a TOML value, or a number such as .1 or 1. that TOML rejects; otherwise return the text."""
+    if path in ("label", "experiment.label") and not text.lstrip().startswith(("'", '"')):  # such as 1e-3 or true
+        return text
     try:
         return read_toml(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError as error:

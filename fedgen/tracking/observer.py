@@ -83,6 +83,7 @@ class Observer:
     The methods are called one at a time, in the process that runs the experiment. A round is written to the run folder
     before `round` is called. An observer that raises is dropped, an event records that, and the run continues.
     To stop the run, call `sys.exit`. Once its folder is complete, it raises a `RunStopped` that is also a `SystemExit`.
+    Optuna's `TrialPruned` stops it too, and is then raised again.
     """
 
     def start(self, plan: Plan) -> None:

@@ -39,10 +39,11 @@ from fedgen.server.store.superseded import is_superseded, superseded_privacy
 from fedgen.settings.text_encoding import without_encoding
 
 
-def read_runs(folders: Sequence[Path]) -> list[Run]:
+def read_runs(folders: Sequence[Path], sides: Sequence[str] = ()) -> list[Run]:
     """Read each experiment below these folders once, ordered by settings, with the planned runs of studies.
 
-    Runs that a study no longer includes are marked as `earlier`, unless the study's `runs` folder itself is named.
+    Runs that a study no longer includes are marked as `earlier`, unless the study's `runs` folder itself is named. The
+    keys of the `sides` of heat maps, by default those of the studies, get their own columns, as swept revisions do.
     """
     run_folders: list[Path] = []
     studies: dict[Path, Index] = {}
@@ -59,10 +60,12 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
         current |= {path.resolve() for path in (*begun, *planned)} - _dropped_runs(folder, indexes)
     runs = _merge_repeats(_read_all(dict.fromkeys(run_folders), studies.values()))
     runs += [run for index in studies.values() for run in placeholder_runs(index, runs)]
+    sides = sides or [key for study in studies.values() for key in (*study.rows, *study.columns)]
+    revisions = [key for study in studies.values() for axis in study.axes for key in axis if key.endswith(".revision")]
     marked = []
     for run in runs:
         is_current = any(path.resolve() in current for path in (run.folder, *run.repeats))
-        marked.append(replace(run, earlier=not is_current))
+        marked.append(replace(run, earlier=not is_current, asked=(*sides, *revisions)))
     return with_settings(marked)
 
 

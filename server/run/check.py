@@ -30,7 +30,7 @@ from fedgen.server.run.resuming.given_objects import register_objects
 from fedgen.server.screen.run_view import view_for
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.screen.warning_log import log_warning, print_notes
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_own_data_dir
 
 
 @unavailable_as_setting_error()
@@ -47,6 +47,7 @@ def load_data(experiment: Experiment) -> Dataset:
     Raises:
         SettingError: The data cannot be read.
     """
+    experiment = with_own_data_dir(experiment)
     registry.search_in(experiment.search_path)
     register_objects(experiment)
     dataset = load_dataset(pin_revisions(experiment)).dataset  # which gives it the tokenizer of the model
@@ -71,6 +72,7 @@ def check(experiment: Experiment) -> None:
     Raises:
         SettingError: The run could not begin.
     """
+    experiment = with_own_data_dir(experiment)
     registry.search_in(experiment.search_path)
     register_objects(experiment)
     if uses_cluster(experiment):

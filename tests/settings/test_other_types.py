@@ -41,6 +41,15 @@ def test_an_experiment_has_the_same_settings(conversion, create):
     assert experiment.cohort_size == 1
 
 
+def test_a_matrix_of_any_sequences_is_that_of_lists(tiny):
+    rows = [[0, 1, 1], [1, 0, 1], [1, 1, 0]]
+    plain, other = (
+        tiny(data={"clients": 3}, federation={"mode": "gossip"}, gossip={"topology": matrix})
+        for matrix in (rows, UserList(map(UserList, rows)))
+    )
+    assert other.identity == plain.identity
+
+
 def test_sections_overrides_and_rules_take_them(tiny, run_in):
     assert type(FederationSection(cohort=np.int64(1)).cohort) is int
     result = run_in(tiny())

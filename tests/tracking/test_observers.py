@@ -126,6 +126,16 @@ def test_an_observer_that_exits_stops_a_run_that_can_be_resumed(at, rounds, code
     assert resume(tmp_path / "run").sha256 == whole.sha256
 
 
+@pytest.mark.extra
+def test_an_observer_prunes_a_trial_of_optuna(tiny, tmp_path):
+    optuna = pytest.importorskip("optuna")
+    study = optuna.create_study()
+    pruning = Listening("round", optuna.TrialPruned())
+    study.optimize(lambda trial: run(tiny(), tmp_path, observers=[pruning]).rounds, n_trials=1)
+    assert study.trials[0].state == optuna.trial.TrialState.PRUNED
+    assert [(result.state, result.rounds) for result in pruning.of("end")] == [("stopped", 1)]
+
+
 def test_an_exit_after_the_last_round_leaves_a_scored_model(tiny, tmp_path):
     with pytest.raises(RunStopped) as stopped:
         run(tiny(federation={"rounds": 1}), tmp_path / "run", observers=[Listening("round", SystemExit())])

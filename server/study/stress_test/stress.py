@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
@@ -54,13 +55,13 @@ from fedgen.server.study.stress_test.suite import (
     StressRequest,
 )
 from fedgen.server.study.stress_test.warm_start import read_tables_of_finished_run
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_own_data_dir
 from fedgen.settings.parsing import experiment_of, with_overrides
 
 
 @unavailable_as_setting_error()
 def stress(
-    experiment: Experiment | str | Path,
+    experiment: Experiment | str | PathLike[str],
     *,
     rules: Sequence[object] = (),
     attacks: Sequence[object] = (),
@@ -127,7 +128,7 @@ def _as_list(given: object) -> list[Any]:
 
 
 def run_stress(
-    given: Experiment | str | Path,
+    given: Experiment | str | PathLike[str],
     request: StressRequest,
     runs_at_once: AtOnce,
     accept_code: bool,
@@ -179,11 +180,11 @@ def run_stress(
     return result
 
 
-def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[str]]:
+def _read_experiment(given: Experiment | str | PathLike[str]) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or a run's folder, its name for messages, and its module search path."""
     if not isinstance(given, Experiment) and Path(given, file_names.RESOLVED).is_file():
         return read_tables_of_finished_run(Path(given))
-    return read_tables(given)
+    return read_tables(with_own_data_dir(given))
 
 
 def _keeps_zero_f(folder: Path, experiment: Experiment) -> bool:

@@ -9,13 +9,16 @@ from itertools import product
 import pytest
 from labelled_runs import run_of
 
+from fedgen import sweep
+from fedgen.server.cli import main
 from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.plots.figures import figures
 from fedgen.server.compare.plots.scales import Sides
-from fedgen.server.compare.reading import _merge_repeats
+from fedgen.server.compare.reading import _merge_repeats, read_runs
 from fedgen.server.compare.runs import with_settings
 from fedgen.server.compare.table import table_of
 from fedgen.server.compare.table_notes import remarks
+from fedgen.server.store.stored_run import Index
 
 RULE, ATTACK, OPTIMIZER, RATE = "aggregation.rule", "byzantine.attack", "training.optimizer", "training.optimizer.lr"
 
@@ -146,3 +149,26 @@ def test_a_repeat_with_another_result_is_shown(change, told):
     notes = [remark for remark in remarks(table) if "another result" in remark]
     assert [str(other.folder) in note and told in note for note in notes] == [True] * bool(told)
     assert ("another result" in as_paper_table(table)) == bool(told)
+
+
+@pytest.mark.extra
+def test_a_parameter_that_only_some_components_have_can_be_a_side(tiny, tmp_path):
+    graphs = product(["k_regular", "small_world"], [2, 4])
+    cases = [{"gossip.topology": "ring"}, *({"gossip.topology": a, "gossip.topology.degree": b} for a, b in graphs)]
+    experiment = tiny(data={"clients": 6}, federation={"mode": "gossip"})
+    study = sweep(experiment, list=cases, rows="topology", columns="degree", out=tmp_path / "study", runs_at_once=1)
+    lines = body_of((study.folder / "paper.tex").read_text())
+    assert [(line.count("&"), line.count("& -")) for line in lines] == [(3, 2), (3, 1), (3, 1)]
+    assert list(study.folder.glob("figures/accuracy-map-*"))
+    single_runs = map(str, (study.folder / "runs").iterdir())
+    main(["compare", *single_runs, "--rows", "degree", "--columns", "topology", "--out", str(tmp_path / "own.html")])
+    assert (tmp_path / "own.html").exists()
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_a_revision_is_shown_if_it_was_swept(is_swept, tmp_path):
+    key = "data.dataset.revision"
+    points = {name: {"data.dataset.name": f"owner/{name}", key: name * 40} for name in "ab"}
+    axis = ("data.dataset.name", key) if is_swept else ("data.dataset.name",)
+    Index(folder=tmp_path, name="study", base=points["a"], axes=(axis,), runs=points, unlike=points).write()
+    assert [key in run.settings for run in read_runs([tmp_path])] == [is_swept] * 2

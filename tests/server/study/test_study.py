@@ -390,10 +390,14 @@ def test_a_killed_study_resumes_to_the_table_of_an_uninterrupted_one(tmp_path: P
     file.write_text(text)
     whole = sweep(file, out=tmp_path / "whole")
     command = [sys.executable, "-m", "fedgen.server", "sweep", str(file), "--out", str(tmp_path / "killed")]
+
+    def count_rounds() -> int:
+        return sum(log.read_bytes().count(b"\n") for log in (tmp_path / "killed").glob(f"{RUNS}/*/metrics.jsonl"))
+
     for number in (signal.SIGKILL, signal.SIGINT):
+        goal = count_rounds() + 200  # past a checkpoint, and far from the end
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
-        wait_for(lambda: len(list((tmp_path / "killed").glob(f"{RUNS}/*/metrics.jsonl"))) > 0)
-        time.sleep(1)
+        wait_for(lambda goal=goal: count_rounds() > goal)
         os.kill(process.pid, number)
         process.wait()
         assert process.returncode == (130 if number == signal.SIGINT else -signal.SIGKILL)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedgen import Result, run, sweep
+from fedgen import Result, check, resume, run, sweep
 
 
 @pytest.fixture
@@ -52,3 +52,18 @@ def test_an_experiment_keeps_its_files(enter, tiny):
     expected = run(experiments[1]).sha256
     assert run(pickle.loads(pickle.dumps(experiments[0])).replace(experiment={"name": "a"})).sha256 != expected
     assert run(experiments[1], "again").sha256 == expected
+
+
+@pytest.mark.extra
+def test_an_experiment_keeps_its_data_directory(enter, tiny):
+    enter("first")
+    Path("data").mkdir()
+    Path("data/split.json").write_text(json.dumps([[*range(20)], [*range(20, 40)]]))
+    data = {"clients": 2, "partition": {"name": "file", "path": "split.json"}}
+    experiment = tiny(data=data, federation={"cohort": 2}, runtime={"data_dir": "data"})
+    expected = run(experiment, "run").sha256
+    enter("second")
+    check(experiment)
+    assert run(experiment, "run").sha256 == expected
+    assert resume("run", experiment=experiment, rounds=3).state == "completed"
+    assert sweep(experiment, seeds=1, runs_at_once=1).state == "completed"

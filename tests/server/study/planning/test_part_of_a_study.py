@@ -77,6 +77,10 @@ def test_without_labelled_cases_the_label_names_the_runs() -> None:
         experiments(table, {"label": ["a", "b"]})
 
 
+def test_a_label_may_look_like_another_value() -> None:
+    assert parse_values('label=1e-3,0.10,true,"a, b"') == ("label", ["1e-3", "0.10", "true", "a, b"])
+
+
 def test_an_apostrophe_in_a_label_is_no_quote() -> None:
     assert parse_values("label=GGEUR's code,fedgen's form,'a, b'")[1] == ["GGEUR's code", "fedgen's form", "a, b"]
 
