@@ -39,7 +39,8 @@ DECISIVE_SETTINGS = ("aggregation.rule", "byzantine.attack", "privacy.")
 def caveats_of(runs: Sequence[Run], metrics: Sequence[str] = ()) -> tuple[str, ...]:
     """Return a clause for each caveat of the mean of `metrics` over runs that differ only in their seeds."""
     usable = [run for run in runs if run.is_usable]
-    seeds = format_count(len(runs), "seed")
+    has_candidates = len({run.seed for run in runs}) < len(runs)  # a row in which none was chosen has them all
+    seeds = format_count(len(runs), "run" if has_candidates else "seed")
     states = Counter(run.state for run in runs if not run.is_usable)
     caveats = [f"{count} of {seeds} {state}" for state, count in states.items()]
     not_finite = sum(not run.broken.isdisjoint(metrics) for run in usable)

@@ -38,32 +38,21 @@ def fields_read(function: FunctionType, name: str, options: Any, is_global: bool
     >>> fields_read(lambda: args.lr, "args", Namespace(lr=0.1, resume=True))
     {'.lr': 0.1}
     """
-    if is_config(options):
-        return _config_fields_read(function, name, options, is_global)
+    if has_both := is_config(options):  # its fields are keys and attributes
+        options = config_values(options)
     has_keys = type(options) is dict
     if not (has_keys or type(options) in (Namespace, SimpleNamespace) or is_dataclass(type(options))):
         return {}
     values = options if has_keys else getattr(options, "__dict__", {})
     fields = {}
     for access in _accesses_of(function, name, is_global, visited=set()):
-        if access is None or access.is_key != has_keys:
+        if access is None or (access.is_key != has_keys and not has_both):
             return {}
         is_computed = not has_keys and (hasattr(type(options), access.field) or hasattr(type(options), "__getattr__"))
         if access.field not in values and (is_computed or not access.is_optional):
             return {}
         suffix = f"[{access.field!r}]" if has_keys else f".{access.field}"
         fields[suffix] = values.get(access.field, ABSENT_FIELD)
-    return fields
-
-
-def _config_fields_read(function: FunctionType, name: str, config: Any, is_global: bool) -> dict[str, object]:
-    """Like `fields_read`, for options whose fields are both attributes and keys."""
-    values = config_values(config)
-    fields = {}
-    for access in _accesses_of(function, name, is_global, visited=set()):
-        if access is None or not (access.field in values or access.is_optional):
-            return {}
-        fields[f".{access.field}"] = values.get(access.field, ABSENT_FIELD)
     return fields
 
 

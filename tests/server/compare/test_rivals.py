@@ -16,6 +16,7 @@ from fedgen.server.compare.plots.figures import figures
 from fedgen.server.compare.plots.scales import Sides
 from fedgen.server.compare.reading import _merge_repeats, read_runs
 from fedgen.server.compare.runs import with_settings
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import table_of
 from fedgen.server.compare.table_notes import remarks
 from fedgen.server.store.stored_run import Index
@@ -172,3 +173,13 @@ def test_a_revision_is_shown_if_it_was_swept(is_swept, tmp_path):
     axis = ("data.dataset.name", key) if is_swept else ("data.dataset.name",)
     Index(folder=tmp_path, name="study", base=points["a"], axes=(axis,), runs=points, unlike=points).write()
     assert [key in run.settings for run in read_runs([tmp_path])] == [is_swept] * 2
+
+
+def test_failed_candidates_of_one_seed_are_not_counted_as_seeds():
+    rules = {"mean": "completed", "krum": "failed"}
+    runs = [
+        replace(run_of(place, sgd(lr), aggregation={"rule": rule}), state=rules[rule])
+        for place, (rule, lr) in enumerate(product(rules, [0.1, 0.3]))
+    ]
+    runs = [replace(run, metrics={}) if run.state == "failed" else run for run in runs]
+    assert "2 seeds" not in as_paper_table(table_of(choice_of(with_settings(runs), "validation_accuracy", [RATE])))

@@ -114,6 +114,12 @@ def test_a_seed_wins_over_the_seeds_and_the_place_of_a_selection() -> None:
     assert [each.experiment.seed for each in experiments(table, {"experiment.seed": [7]})] == [7, 7]
 
 
+def test_the_place_of_a_selection_takes_the_end_of_a_key() -> None:
+    table = {"grid": {MU: [0.0, 0.1], LR: [0.1, 0.2]}, "select": {"over": [MU], "at": {"lr": 0.2}}}
+    assert parse_sweep(table, "file").select.at == {LR: [0.2]}
+    assert len(experiments(table, {LR: [0.3]})) == 2
+
+
 def test_several_values_leave_when_in_force_with_a_note(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     note = f"sweep.when sets {LR}, so the values that you give do not apply to label=plain\n"
     assert main(["sweep", file, "--check", "--set", f"{LR}=0.3,0.4,0.6"]) == 0
