@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
+from fedgen.basics.sharing.public_data import PUBLIC_DATASETS
 from fedgen.settings.experiment import Experiment
-
-PUBLIC_DATASETS = ("adult", "banking77", "cifar10", "digits", "fashion_mnist", "mnist", "office_caltech10", "usps")
-"""The built-in data sets whose samples anyone can download."""
 
 
 def shows_real_data(experiment: Experiment) -> bool:

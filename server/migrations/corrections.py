@@ -62,12 +62,8 @@ class Correction:
     def is_missing_in(self, run: StoredRun) -> bool:
         """Return whether the run began before the correction."""
         if self.release is not None:
-            return _version_of(run) < self.release
+            return run.version < self.release
         return self.name not in run.environment.get(CORRECTED, ())
-
-
-def _version_of(run: StoredRun) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", str(run.environment.get("fedgen")))))
 
 
 def _correction_of(switch: RetiredSwitch) -> Correction:
@@ -75,7 +71,7 @@ def _correction_of(switch: RetiredSwitch) -> Correction:
 
     def affects(run: StoredRun) -> bool:
         in_use = {*retired_in_use(tomllib.loads(run.config_text)), *run.environment.get(RETIRED_IN_USE, ())}
-        has_earlier = _version_of(run) < switch.since or switch.path in in_use
+        has_earlier = run.version < switch.since or switch.path in in_use
         return has_earlier and bool(switch.tables_in(run.config)) and switch.where(run.config)
 
     return Correction(switch.key, switch.fault, affects)

@@ -258,7 +258,7 @@ def column_rows(run: RunFolder) -> list[tuple[str, ...]]:
     """The titles of a table, and what was understood of each column, in the order of the file; none for other data."""
     contents = run.contents(COLUMNS)
     overview = contents.get("overview")
-    if isinstance(overview, list) and overview:
+    if isinstance(overview, list) and overview and not run.hides_logged_data:
         return [TITLES, *(tuple(clip_text(printable(cell)) for cell in cells) for cells in overview)]
     columns = contents.get("columns")
     if not isinstance(columns, list):
@@ -266,7 +266,7 @@ def column_rows(run: RunFolder) -> list[tuple[str, ...]]:
 
     def row(column: Mapping[str, object]) -> tuple[str, ...]:
         kind = "" if column.get("why") or column.get("derived") else _text(column, "kind")
-        return _text(column, "name"), _use(column), kind, _values(column)
+        return _text(column, "name"), _use(column), kind, "not shown" if run.hides_logged_data else _values(column)
 
     rows = [row(column) for column in columns if isinstance(column, Mapping)]
     return [("column", "became", "kind", "values"), *rows]

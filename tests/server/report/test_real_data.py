@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from fedgen.plugins.tables.coarse_overview import rounded_span
 from fedgen.plugins.tables.hours import HOURS
 from fedgen.plugins.tables.schema import Column
 from fedgen.plugins.tables.synthetic.exhibits import exhibits_of
+from fedgen.server.cli import main
 from fedgen.tracking.observer import Observer
 
 SERIAL: dict[str, Any] = {"federation": {"rounds": 1, "cohort": 1.0}, "runtime": {"backend": "serial"}}
@@ -111,3 +113,34 @@ def test_bins_of_regression_targets_hide_the_extremes(is_asked: bool, ends: tupl
     )
     bins = Federation(experiment).data_distribution.columns
     assert (bins[0].split()[0], bins[-1].split()[-1]) == ends
+
+
+def report_of_earlier_run(folder: Path, is_asked: bool) -> str:
+    """Make a run that has logged real data look like one of version 0.9, and write its report again."""
+    environment = json.loads((folder / "environment.json").read_text())
+    (folder / "environment.json").write_text(json.dumps(environment | {"fedgen": "0.9.0"}))
+    if not is_asked:
+        (folder / "resolved.toml").write_text(
+            (folder / "resolved.toml").read_text().replace("show_real_data = true", "")
+        )
+    assert main(["report", str(folder)]) == 0
+    return (folder / "report.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_a_new_report_of_an_earlier_run_has_no_training_image(is_asked: bool, tmp_path: Path) -> None:
+    test_a_generator_shows_training_images_only_on_request(True, tmp_path)
+    shutil.rmtree(tmp_path / "run" / "figures")
+    assert ("data:image/png" in report_of_earlier_run(tmp_path / "run", is_asked)) == is_asked
+    assert any((tmp_path / "run" / "figures").glob("generated*")) == is_asked
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_a_new_report_of_an_earlier_run_has_no_extreme(is_asked: bool, tmp_path: Path) -> None:
+    rows = [f"{20_011 + 137 * row},{'ny'[row % 2]}" for row in range(60)]
+    (tmp_path / "people.csv").write_text("\n".join(["income,ill", *rows]))
+    data = {"dataset": {"name": "table", "path": str(tmp_path / "people.csv")}, "clients": 2, "partition": "iid"}
+    run(Experiment(data=data, tracking={"show_real_data": True}, **SERIAL), tmp_path / "run")
+    report = report_of_earlier_run(tmp_path / "run", is_asked)
+    assert "income" in report
+    assert ("20011 to 28094" in report) == is_asked
