@@ -21,7 +21,14 @@ from fedgen.judging.baselines import sample_gaussians
 
 Changes = Mapping[str, object]
 
-EXACT: Changes = {"model.networks": {"name": "gaussian_residual", "blur": 0.0}}
+EXACT: Changes = {
+    "model.networks": {"name": "gaussian_residual", "blur": 0.0},
+    "model.objective.weight": 1.0,
+    "model.objective.guidance": 0.3,
+    "model.vary": [],
+}
+"""Exact class statistics, with the settings that were chosen for them."""
+
 TWO_CLASSES: Changes = {**EXACT, "data.partition": {"name": "classes", "per_client": 2}}
 FREQUENT: Changes = {
     **EXACT,
