@@ -38,7 +38,8 @@ def anchoring(*fields: str) -> Callable[[Class], Class]:
 
     def decorate(cls: Class) -> Class:
         for name in fields:
-            setattr(cls, name, property(partial(_get_anchored, name), partial(_set_anchored, name)))
+            doc = "A path that stays valid when the working directory changes."
+            setattr(cls, name, property(partial(_get_anchored, name), partial(_set_anchored, name), doc=doc))
         return cls
 
     return decorate

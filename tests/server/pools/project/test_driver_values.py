@@ -97,7 +97,8 @@ def test_an_unread_configuration_of_a_library_takes_no_credential_along(transfer
         "../site-packages/omegaconf.py": "class DictConfig: pass",
         "mine.py": "from omegaconf import DictConfig\nA, B = DictConfig(), DictConfig()\ndef fit(*_): pass",
     }
-    script = "sys.path.append('../site-packages'); import mine; mine.A.api_key, mine.B.name = 'SECRET', 'OPTION'"
+    script = "sys.path.insert(0, '../site-packages'); import mine"
+    script += "; mine.A.api_key, mine.B.name = 'SECRET', 'OPTION'"
     sent = pickle.dumps(transfer.take(files, script))
     assert (b"SECRET" in sent, b"OPTION" in sent) == (False, True)
 
