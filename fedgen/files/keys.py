@@ -64,3 +64,12 @@ def drop(tables: Mapping[str, Any], path: str) -> Table:
     if below and isinstance(tables.get(key), Mapping):
         return {**tables, key: drop(tables[key], below)}
     return {name: value for name, value in tables.items() if below or name != key}
+
+
+def strings_in_settings(value: object) -> Iterator[str]:
+    """Yield the text values of nested tables and lists."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for member in value.values() if isinstance(value, Mapping) else value:
+            yield from strings_in_settings(member)

@@ -22,9 +22,9 @@ from fedgen.data.loaded_revision import loaded_snapshot
 from fedgen.errors import SettingError
 from fedgen.federation.data.reading import build_source
 from fedgen.files.folders import DATA_FILES, MODEL_FILES, data_folder, expand_pattern, locate
+from fedgen.files.keys import strings_in_settings
 from fedgen.files.workbook import file_of
 from fedgen.server.pools.project.files import FEW_FILES, SIZE_LIMIT_BYTES, SMALL_BYTES, FileSelection, entries_of
-from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.settings.experiment import Experiment
 
 FILE_KEYS = ("path", "schema", "test", "trace", "train", "validation")

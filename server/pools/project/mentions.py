@@ -6,7 +6,7 @@ import ast
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from fnmatch import translate
 from itertools import pairwise
@@ -147,12 +147,3 @@ def _pattern_in(string: str) -> str:
         if "*" in parts[place] and re.fullmatch(r"[\w*.=-]+", parts[place]):
             return "/".join(parts[named[0] : place + 1])
     return ""
-
-
-def strings_in_settings(value: object) -> Iterator[str]:
-    """Yield the text values of nested tables and lists."""
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for member in value.values() if isinstance(value, Mapping) else value:
-            yield from strings_in_settings(member)

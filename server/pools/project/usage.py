@@ -14,7 +14,7 @@ from fedgen import registry
 from fedgen.custom import objects
 from fedgen.custom.analysis.reachable_code import Reach, find_reach
 from fedgen.errors import SettingError
-from fedgen.server.pools.project.mentions import strings_in_settings
+from fedgen.files.keys import strings_in_settings
 from fedgen.server.pools.project.sources import user_module_files
 from fedgen.server.store import own_sources
 from fedgen.settings.experiment import Experiment

@@ -32,7 +32,7 @@ from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import SettingError
-from fedgen.server.pools.project.mentions import strings_in_settings
+from fedgen.files.keys import strings_in_settings
 from fedgen.server.run.resuming.code_mentions import CodeMentions
 from fedgen.server.run.resuming.current_inputs import CurrentInputs
 from fedgen.server.run.resuming.object_values import hash_values_in
