@@ -63,6 +63,10 @@ class Features(Source):
     def names_owners(self, folder: Path) -> bool:
         return has_owner_array(folder, self.path)
 
+    def has_numeric_targets(self, folder: Path) -> bool:
+        arrays = read_user_arrays(locate(folder, self.path, "data.dataset.path"), (), ("targets",))
+        return str(arrays.get("targets")) == "numbers"
+
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")
         arrays = read_user_arrays(path, ("x_train", "y_train"), OPTIONAL)
