@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
+from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.data.holdout import draw_test_mask
 from fedgen.data.torch_sets.records import TARGETS
 from fedgen.errors import SettingError
@@ -147,6 +149,16 @@ def all_samples(name: str, data: Any) -> list[Any]:
         raise SettingError(f"data.dataset {name!r} gives {type(data).__name__}; expected samples (x, y)") from error
 
 
+def read_examples(split: Split, count: int) -> list[Any]:
+    """Read up to `count` evenly spaced samples, or the first ones of a stream, without changing what is read later."""
+    data = split.sets[0] if len(split.sets) == 1 else ConcatDataset(split.sets)
+    with RandomStates(data).borrow():
+        if is_indexed(data):
+            return [data[place] for place in np.linspace(0, len(data) - 1, min(count, len(data)), dtype=int).tolist()]
+        is_repeatable = isinstance(data, Iterable) and not isinstance(data, Iterator)
+        return [*islice(data, count)] if is_repeatable else []
+
+
 def with_indexed_sets(name: str, splits: Splits) -> Splits:
     """Read the data sets that can only be iterated into lists, with a note, and refuse empty ones."""
     roles: dict[str, Any] = {"train": splits.train, "validation": splits.validation, "test": splits.test}
@@ -247,7 +259,7 @@ def _are_lists_of_samples(items: object) -> bool:
 
     def is_sample(item: Any) -> bool:
         if isinstance(item, Mapping):
-            return any(key in item for key in TARGETS)
+            return any(key in item for key in (*TARGETS, "input_ids"))
         return is_pair(item) and not isinstance(item[0], int | float | str)
 
     if not isinstance(items, list | tuple) or not all(isinstance(item, list) for item in items):
