@@ -32,6 +32,7 @@ from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_mode
 from fedgen.machine.faults import INSTALL
 from fedgen.machine.linux import allocated_bytes, peak_bytes, processor_name, resident_bytes
 from fedgen.machine.memory import MAX_BLOCK_BYTES, free_heap
+from fedgen.machine.native.library import missing
 from fedgen.machine.process import deterministic_if_possible, prepare_process
 from fedgen.settings.experiment import Experiment
 
@@ -93,6 +94,8 @@ class Worker:
             if setup.is_trial:
                 _prepare_process_for(setup.experiment)
                 return WorkerStartup(os.getpid(), notes=notes)
+            if setup.probe is not None and setup.probe.engine == "native" and missing():
+                raise FedgenError(f"the run uses training.engine 'native', and {missing()}")
             with gpu_errors():
                 self.federation = Federation(
                     setup.experiment, setup.data, setup.client_split, probe=setup.probe, on_host=False, is_pinned=True

@@ -12,6 +12,7 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice, name_of, name_with_wrappers
 from fedgen.settings.idle import SIMULATED, SettingValues
+from fedgen.settings.stored_parts import EngineTrait, engines_with
 
 KINDS = {
     "model.trained": "subset",
@@ -26,9 +27,6 @@ KINDS = {
     "byzantine.attack": "attack",
 }
 """Key -> the kind of component that it names."""
-
-HOST_ENGINES = ("stacked", "deferred", "native")
-"""The engines that compute without torch, in float32 on the CPU."""
 
 
 class Undecided(Exception):
@@ -151,8 +149,9 @@ def equals(key: str, value: str) -> Feature:
     return feature(f'`{key} = "{value}"`', lambda setup: setup[key] == value, key)
 
 
-def engine_except(*names: str) -> Feature:
-    """Define the feature that `training.engine` is neither "auto" nor one of these."""
+def engine_without(trait: EngineTrait) -> Feature:
+    """Define the feature that `training.engine` is neither "auto" nor an engine with this trait."""
+    names = engines_with(trait)
     title = f"a `training.engine` other than {', '.join(f'`{name}`' for name in names)}"
     return feature(title, lambda setup: setup["training.engine"] not in ("auto", *names), "training.engine")
 
@@ -317,8 +316,8 @@ MARGINAL_SUMS = part_is(
 NOISY_SUMS = NOISY_GGEUR | MARGINAL_SUMS
 SAVES_MEMORY = any_set("training.micro_batch_size", "training.checkpoint_activations")
 HOST_ENGINE = feature(
-    f"`training.engine` {', '.join(f'`{name}`' for name in HOST_ENGINES)}",
-    lambda s: s["training.engine"] in HOST_ENGINES,
+    f"`training.engine` {', '.join(f'`{name}`' for name in engines_with('host_only'))}",
+    lambda s: s["training.engine"] in engines_with("host_only"),
     "training.engine",
 )
 GPU = feature("a GPU", lambda s: s["training.device"] not in ("cpu", "auto"), "training.device")

@@ -35,7 +35,7 @@ from fedgen.server.rounds.gossip.peer_statistics import ROWS_PER_SUM
 from fedgen.server.rounds.metrics.held_out_evaluation import PEERS_PER_TASK
 from fedgen.server.rounds.storage.node_storage import assign_home_nodes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
-from fedgen.training.engines.choose import ONE_BY_ONE_ENGINES
+from fedgen.settings.stored_parts import engines_with
 from fedgen.training.engines.cuda_graphs import recorded_bytes
 
 PERTURBED_BYTES = 1 << 24
@@ -355,7 +355,7 @@ class WorkerMemory:
         """Whether the clients of a block train one after another."""
         training = self.federation.experiment.training
         is_pretrained = isinstance(self.federation.learner.model, SavedModel)
-        return is_pretrained or training.engine in ONE_BY_ONE_ENGINES or training.fit is not None
+        return is_pretrained or training.engine in engines_with("one_by_one") or training.fit is not None
 
     @property
     def _is_summed(self) -> bool:

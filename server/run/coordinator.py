@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 from fedgen.data.embedded.encoder_device import encoding_on_worker
 from fedgen.errors import FedgenError
@@ -12,15 +13,18 @@ from fedgen.federation import Federation
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.defaults.resolve_auto import coordinates_on_host, resolve_device
 from fedgen.federation.model.gpu_trial import has_gpu_trials
+from fedgen.federation.trials.engine_choice import WITHOUT_NATIVE
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.device import free_unused_models, gpus
+from fedgen.machine.native.library import missing
 from fedgen.models.hub.prompt_trial import without_prompt_trial
 from fedgen.server.run.backend import backend_of, confining_task, has_joined_ray, uses_cluster
 from fedgen.server.run.trial_worker import TrialWorker
 from fedgen.settings.experiment import Experiment
+from fedgen.training.engines.choose import dense_engine
 
 
-def coordinator_of(experiment: Experiment) -> Federation:
+def coordinator_of(experiment: Experiment, is_resumed: bool = False) -> Federation:
     """Build the coordinator's federation. With Ray it stays on the host, and device "auto" follows the cluster."""
     if task := confining_task(experiment):
         return Federation(experiment if task.gpus else resolve_device(experiment, gpus=0))
@@ -29,7 +33,7 @@ def coordinator_of(experiment: Experiment) -> Federation:
 
         experiment = resolve_device(experiment, cluster_gpus(experiment.runtime.address))
     if not _may_train_on_ray_gpus(experiment):
-        return Federation(experiment)
+        return _with_engine_of_nodes(Federation(experiment), is_resumed)
     with preparing_on_worker(experiment) as worker:
         federation = _prepare(experiment, worker)
     on_host = backend_of(federation).name == "ray"  # the backend may depend on the blocks, and these on the trials
@@ -39,6 +43,30 @@ def coordinator_of(experiment: Experiment) -> Federation:
     del federation
     free_unused_models()
     return Federation(experiment, data, client_split, probe=probe, on_host=on_host)
+
+
+def _with_engine_of_nodes(federation: Federation, is_resumed: bool) -> Federation:
+    """Give up `native` if "auto" chose it and a node lacks it, or if a resumed run has no node with it.
+
+    Otherwise the nodes without it get no blocks, so that one engine computes the whole run.
+    """
+    experiment = federation.unresolved
+    may_change = is_resumed or experiment.training.engine == "auto"
+    if federation.engine != "native" or not may_change or not uses_cluster(experiment):
+        return federation
+    from fedgen.server.pools.on_ray.ray_cluster import ask_nodes
+
+    try:
+        obstacles = ask_nodes(experiment.runtime.address, missing)
+    except FedgenError:  # which the run reports when it needs the cluster
+        return federation
+    if not any(obstacles) or (is_resumed and not all(obstacles)):
+        return federation
+    engine = "stacked" if is_resumed else dense_engine(federation.learner.model)
+    consequence = WITHOUT_NATIVE if is_resumed else f"the run uses the engine {engine!r} instead of the faster 'native'"
+    reason = f"{consequence}; on a node of the cluster, {max(obstacles)}"
+    probe = replace(federation.probe, engine=engine, engine_reason=reason)
+    return Federation(experiment, federation.data, federation.client_split, probe=probe)
 
 
 def _prepare(experiment: Experiment, worker: TrialWorker) -> Federation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from torch import Tensor
@@ -72,7 +73,7 @@ class Deployment:
         return experiment, coordinator_of
 
     def resume(self, folder: Path, experiment: Experiment) -> Builder:
-        return coordinator_of
+        return partial(coordinator_of, is_resumed=True)
 
     def rebuild(self, folder: Path, experiment: Experiment) -> Federation:
         """Build the federation of a stored run, without contacting anybody; on the host if its GPU is not here."""

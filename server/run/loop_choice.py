@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from fedgen import registry
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.data.standardising import check_normalised_once
 from fedgen.federation.defaults.adapter_settings import check_has_no_adapter
 from fedgen.federation.notes.causality import check_causal
 from fedgen.federation.setup.size_limits import check_size
 from fedgen.machine.device import gpu_errors
+from fedgen.machine.native.library import missing
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.deployment import Builder, Deployment
@@ -37,6 +39,8 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Builder
     if begins:
         check_size(experiment)
         check_has_no_adapter(experiment.model)
+        if experiment.training.engine == "native" and missing():
+            raise SettingError(f"training.engine 'native': {missing()}, or use 'auto'")
     federation, deployment = make(experiment), deployment_of(experiment)
     if begins:
         check_combinations(federation.experiment, federation, Stage.NEW_RUN)

@@ -141,11 +141,14 @@ CASES = {
 def run_case(name, folder):
     """Return the hashes and the final metrics of an experiment, or the traceback of its error."""
     from fedgen import Experiment, run
+    from fedgen.federation import Federation
 
     try:
         experiment = Experiment(**CASES[name])
         if hasattr(experiment.data, "standardise_targets"):  # which the release lacks
             experiment = experiment.replace(data={"standardise_targets": False})
+        if Federation(experiment).engine == "native":  # which the release never chooses
+            experiment = experiment.replace(training={"engine": "stacked"})
         result = run(experiment, folder)
     except Exception:
         return {"error": traceback.format_exc()}

@@ -32,8 +32,9 @@ from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.device import HOST, device_of, free_unused_models, gpu_errors, has_gpu
 from fedgen.machine.process import Kernels
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.stored_parts import engines_with
 from fedgen.streams import Streams
-from fedgen.training.engines.choose import ONE_BY_ONE_ENGINES, operations
+from fedgen.training.engines.choose import operations
 from fedgen.training.engines.stacking_trial import check_autocast
 
 ABOUT_DEVICES = re.compile(r"cuda|gpu|cpu|device", re.IGNORECASE)
@@ -119,7 +120,7 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
         check_autocast(model, *first_samples(dataset, model, 2), training.precision)
     engine, reason = engine_of(experiment, model, dataset)
     client_optimizer(experiment, model, engine)  # only to try it on this device
-    trains_one_by_one = engine in ONE_BY_ONE_ENGINES  # only then does the size of a block depend on the operations
+    trains_one_by_one = engine in engines_with("one_by_one")  # only then does a block's size depend on the operations
     operation_count = operations(model, dataset.x, dataset.y) if trains_one_by_one else None
     return replace(ProbeResult.of(model, engine, reason), operations=operation_count)
 

@@ -61,7 +61,7 @@ def missing() -> str:
     if kernels is None:
         return "this installation has no kernels of this version: install a C compiler such as gcc, then fedgen again"
     if not kernels.kernels_run_here():
-        return "this processor lacks AVX2 or FMA: train on another machine, or use 'auto'"
+        return "this processor lacks AVX2 or FMA: train on another machine"
     return ""
 
 

@@ -33,6 +33,8 @@ TOGETHER = 128
 class Deferred(Stacked):
     """Like `stacked`, but linear layers accumulate a few SGD steps before writing weights: fastest for wide layers."""
 
+    engine_traits = ("host_only",)
+
     def train(self, task: Task) -> Trained:
         if task.optimizer_steps[0].objective.term or not _defers(task):
             return super().train(task)

@@ -21,7 +21,7 @@ from fedgen.registry import register
 from fedgen.training.engine_interface import SummedUpdates, Task, Trained, train_in_parts
 from fedgen.training.engines.stacked import Stacked, leaves_of
 from fedgen.training.loader import Wanted, load, places_of
-from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd, Standstill
+from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
 
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 
@@ -31,24 +31,23 @@ KEPT_BYTES = 1 << 26
 
 @register("engine", "native")
 @dataclass(frozen=True, kw_only=True)
-class Native:
+class Native(Stacked):
     """Compiled steps of one client after another, for linear layers with ReLU, dropout and cross-entropy.
 
-    Never chosen by "auto": a result must not depend on what is installed.
+    A method may ask for more, such as a gradient, a further loss or another optimiser. `stacked` takes those tasks.
     """
 
-    def needs_seeds(self, model: Model) -> bool:
-        return bool(perceptron_of(model).dropouts)
+    engine_traits = ("host_only",)
+    optimizers = ("sgd", "adam")
 
     def train(self, task: Task) -> Trained:
-        first = task.optimizer_steps[0]
-        if first.objective.term or isinstance(first.optimizer, Standstill):  # the kernel returns no gradients
-            return Stacked().train(task)
+        if not _suits_kernel(task):
+            return super().train(task)
         count = _count_clients_per_call(task)
         return _train_rows(task) if count >= len(task.start) else train_in_parts(_train_rows, task, count)
 
     def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
-        if _count_clients_per_call(task) < len(task.start):
+        if not _suits_kernel(task) or _count_clients_per_call(task) < len(task.start):
             return None
         n, d = task.start.shape
         total = Total(shares.numpy(), np.empty(d), np.empty(n))
@@ -80,7 +79,23 @@ class Perceptron:
         return by_place
 
 
+def _suits_kernel(task: Task) -> bool:
+    first = task.optimizer_steps[0]
+    optimizer = first.optimizer.inner if isinstance(first.optimizer, MaskedOptimizer) else first.optimizer
+    return type(optimizer) in (Sgd, Adam) and not first.objective.term and not _why_no_perceptron(task.model)
+
+
 def why_unfit(model: Model, x: Tensor) -> str:
+    """Say why the kernel cannot train a model on samples such as x[s, ...], or return ""."""
+    if reason := _why_no_perceptron(model):
+        return reason
+    if x.dtype != torch.float32 or x[0].numel() != perceptron_of(model).layers.widths[0]:
+        return "its first Linear does not take a whole sample of float32"
+    return ""
+
+
+@lru_cache(maxsize=8)
+def _why_no_perceptron(model: Model) -> str:
     if model.loss is not cross_entropy:
         return "its loss is not cross_entropy"
     leaves = [leaf for _, leaf in leaves_of(model.module)]
@@ -89,8 +104,6 @@ def why_unfit(model: Model, x: Tensor) -> str:
     linear = [place for place, leaf in enumerate(leaves) if type(leaf) is nn.Linear]
     if not linear or nn.ReLU in map(type, leaves[: linear[0]]):
         return "it does not begin with a Linear"
-    if x.dtype != torch.float32 or x[0].numel() != perceptron_of(model).layers.widths[0]:
-        return "its first Linear does not take a whole sample of float32"
     return ""
 
 
@@ -197,15 +210,15 @@ def _run(task: Task, state: Tensors, rows: Array | None = None, total: Total | N
     samples, index = _in_memory(task)
     control = task.adjustment.control
     work = KernelInput(
-        x=samples.pool_x.reshape(len(samples.pool_x), -1).numpy(),
-        y=samples.pool_y.numpy(),
+        x=samples.pool_x.reshape(len(samples.pool_x), -1).float().contiguous().numpy(),
+        y=samples.pool_y.long().contiguous().numpy(),
         client_samples=samples.index.contiguous().numpy(),
         index=np.ascontiguousarray(index),
         sizes=np.ascontiguousarray(batches.sizes),
         kept=perceptron.dropout_masks(task),
         # With a stride of 0, all clients share one model, which is passed once.
         start=(task.start[:1] if task.start.stride(0) == 0 else task.start).contiguous().numpy(),
-        control=None if control is None else control.contiguous().numpy(),
+        control=None if control is None else control.float().expand(task.start.shape).contiguous().numpy(),
         free=free,
     )
 

@@ -16,5 +16,7 @@ from fedgen.training.engines.sequential import Sequential
 class Planar(Sequential):
     """Like `sequential`, but with channels-first images: faster for residual networks with GroupNorm."""
 
+    engine_traits = ("one_by_one", "saves_memory")
+
     def arrange(self, model: Model, x: Tensor) -> Tensor:
         return x

@@ -23,6 +23,8 @@ from fedgen.training.loader import client_batches
 class Reference:
     """A plain loop over clients and steps: slow, any module, what every other engine is tested against."""
 
+    engine_traits = ("one_by_one",)
+
     def needs_seeds(self, model: Model) -> bool:
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -30,6 +31,8 @@ class Stacked:
 
     While all clients still hold the start row, the forward pass is one product over all their samples.
     """
+
+    engine_traits: ClassVar[tuple[str, ...]] = ("host_only", "losses_only")
 
     def needs_seeds(self, model: Model) -> bool:
         return not _in_turns(model) and network_of(model).draws

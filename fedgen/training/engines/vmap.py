@@ -33,6 +33,7 @@ def per_client(loss: Callable[..., Tensor], common: bool) -> Callable[..., tuple
 class Vmap:
     """Steps of all clients in lockstep through torch.func.vmap, for any module that it can vectorise."""
 
+    engine_traits = ("per_sample",)
     recordings: Recordings = field(default_factory=Recordings, init=False, repr=False, compare=False)
 
     def needs_seeds(self, model: Model) -> bool:

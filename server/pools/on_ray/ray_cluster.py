@@ -145,6 +145,32 @@ def cluster_gpus(address: str | None) -> int:
         connection.leave()
 
 
+Answer = TypeVar("Answer")
+
+ANSWER_S = 60.0
+"""The time that a node has to answer `ask_nodes`."""
+
+
+def ask_nodes(address: str | None, question: Callable[[], Answer]) -> list[Answer]:
+    """Call a function on every node, without taking a CPU. A node that fails or does not answer is left out."""
+    connection = connect(address, 1)
+    try:
+        ray = connection.ray
+        task = ray.remote(num_cpus=0, max_retries=0)(lambda: question())
+        nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
+        asked = [task.options(label_selector={"ray.io/node-id": node}).remote() for node in nodes]
+        answered, silent = ray.wait(asked, num_returns=len(asked), timeout=ANSWER_S)
+        for pending in silent:
+            ray.cancel(pending)
+        answers = []
+        for answer in answered:
+            with suppress(ray.exceptions.RayError):
+                answers.append(ray.get(answer))
+        return answers
+    finally:
+        connection.leave()
+
+
 def use_assigned_gpu(ray: ModuleType) -> None:
     """In an actor, use the GPU that Ray has reserved for it, if any."""
     for gpu_id in ray.get_gpu_ids()[:1]:

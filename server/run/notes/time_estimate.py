@@ -13,7 +13,7 @@ from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.server.pools.pool import default_workers
 from fedgen.server.run.backend import Backend, blocks_a_round
-from fedgen.training.engines.choose import ONE_BY_ONE_ENGINES
+from fedgen.settings.stored_parts import engines_with
 
 STEPS_LEAST = 500
 """The minimum number of steps of a run. With fewer, the trial would take more than 1 % of the time."""
@@ -58,7 +58,7 @@ def _alone_s(federation: Federation, rounds: int, blocks: int) -> float:
     if not cohort:  # Poisson sampling may choose nobody
         return 0.0
     clients = cohort[0]
-    if experiment.training.engine in ONE_BY_ONE_ENGINES:
+    if experiment.training.engine in engines_with("one_by_one"):
         clients = clients[len(clients) // 2 :][:1]
     samples = float(federation.counts[: experiment.data.clients].double().mean())
     steps = trainer.steps or (trainer.epochs or 1) * ceil(samples / trainer.batch_size)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from fedgen.basics.json_types import Json, Table
 from fedgen.files.keys import get
 from fedgen.settings.experiment import Experiment, with_values
-from fedgen.settings.features import HOST_ENGINES
+from fedgen.settings.stored_parts import engines_with
 
 ADJUSTABLE = (
     "training.device",
@@ -41,7 +41,8 @@ def why_fixed(key: str, experiment: Experiment) -> str:
 
 def with_fitting_engine(experiment: Experiment, changes: Mapping[str, object]) -> dict[str, object]:
     """Add to the changes that the engine is chosen again, if it may not support the new device or micro-batches."""
-    to_gpu = str(changes.get("training.device", "cpu")) != "cpu" and experiment.training.engine in HOST_ENGINES
+    is_host_only = experiment.training.engine in engines_with("host_only")
+    to_gpu = is_host_only and str(changes.get("training.device", "cpu")) != "cpu"
     splits = changes.get("training.micro_batch_size") not in (None, experiment.training.micro_batch_size)
     return {"training.engine": "auto", **changes} if to_gpu or splits else dict(changes)
 

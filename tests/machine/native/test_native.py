@@ -27,7 +27,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.engine_interface import Task, Trained, optimizer_steps_of
-from fedgen.training.engines import choose, native
+from fedgen.training.engines import native
 from fedgen.training.engines.native import Native
 from fedgen.training.engines.reference import Reference
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
@@ -197,13 +197,6 @@ def test_no_address_beyond_an_array_is_read(change: dict[str, Any], why: str, mo
 # What an experiment may ask for.
 
 
-@needs_kernels
-def test_auto_never_chooses_the_native_engine(tiny: Callable[..., Experiment]) -> None:
-    for name in ("mlp", "logistic"):
-        assert Federation(tiny(model={"name": name})).engine != "native"
-    assert Federation(tiny(training={"engine": "native"})).engine == "native"
-
-
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
     "layer": ({"model": {"name": "mlp", "norm": "layer"}}, "it has LayerNorm, and 'native' only Flatten, Linear, ReLU"),
     "loss": ({"model": {"loss": "own_loss:squares"}}, "its loss is not cross_entropy"),
@@ -236,12 +229,3 @@ def test_kernels_of_another_version_are_not_loaded(monkeypatch: pytest.MonkeyPat
     """As after an update without a new installation; the arguments may have changed."""
     monkeypatch.setattr(library, "VERSION", library.VERSION + 1)
     assert library.library.__wrapped__() is None
-
-
-def test_without_compiled_kernels_the_native_engine_is_refused_with_the_fix(
-    tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(choose, "missing", lambda: "this installation has no compiled kernels: install ...")
-    with pytest.raises(SettingError, match=r"^training\.engine 'native'.*compiled kernels"):
-        Federation(tiny(training={"engine": "native"}))
-    assert Federation(tiny()).engine == "stacked"

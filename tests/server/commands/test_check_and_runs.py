@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedgen import run
+from fedgen.machine.native.library import missing
 from fedgen.server.cli import main
 from fedgen.settings.experiment import Experiment
 
@@ -20,7 +21,7 @@ def test_a_check_prints_every_setting_and_runs_nothing(tmp_path: Path, capsys: p
     assert main(["run", str(file), "--check", "--set", "training.batch_size=7"]) == 0
     settings = tomllib.loads(capsys.readouterr().out)
     assert settings["training"]["batch_size"] == 7
-    assert settings["training"]["engine"] == "stacked"
+    assert settings["training"]["engine"] == ("stacked" if missing() else "native")
     assert [path.name for path in tmp_path.iterdir()] == ["small.toml"]
     again = tmp_path / "again.toml"
     again.write_text(SMALL.replace("logistic", "no_such"))

@@ -84,7 +84,7 @@ WIDE = {"name": "mlp", "hidden": (600, 400)}
     ("tables", "engine"),
     [
         ({"model": WIDE}, "deferred"),
-        ({"model": {"name": "mlp", "hidden": (600,)}}, "stacked"),
+        ({"model": {"name": "mlp", "hidden": (600,)}, "training": {"optimizer": "adamw"}}, "stacked"),
         ({"model": {"name": "cnn", "hidden": 2_000, "padding": 1}}, "stacked"),
         ({"model": WIDE, "training": {"method": "spsa", "steps": None}}, "stacked"),
     ],

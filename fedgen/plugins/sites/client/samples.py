@@ -20,7 +20,7 @@ from fedgen.plugins.sites.client.site_file import SiteFile, SiteKeys
 from fedgen.plugins.sites.client.states import StateFolder
 from fedgen.plugins.tables.schema import Schema
 from fedgen.settings.experiment import Experiment, with_values
-from fedgen.settings.features import HOST_ENGINES
+from fedgen.settings.stored_parts import engines_with
 from fedgen.streams import Streams
 
 
@@ -64,5 +64,7 @@ def on_site_device(experiment: Experiment, keys: SiteKeys) -> Experiment:
         device_of(device)
     except SettingError as error:
         raise SettingError(str(error).replace("training.device", "device")) from error
-    engine = "auto" if device == "cuda" and experiment.training.engine in HOST_ENGINES else experiment.training.engine
+    engine = experiment.training.engine
+    if device == "cuda" and engine in engines_with("host_only"):
+        engine = "auto"
     return with_values(experiment, training={"device": device, "engine": engine}, runtime={"data_dir": keys.data_dir})

@@ -231,6 +231,8 @@ class Site:
         self.states.join(manifest, samples.dataset.sha256)
         self._joined = JoinedRun(manifest, manifest.digest, gate, self.file, self.states, self.log)
         self.log.note("joined", f"Joined run {manifest.run} as client {client}.", run=manifest.run)
+        if experiment.training.engine == "native" != built[0].engine:
+            self.log.note("engine", built[0].engine_reason, run=manifest.run)
         return self._joined
 
     def _check_peers(self, manifest: RunManifest) -> None:
