@@ -83,6 +83,8 @@ class ReadingRules:
     """No number among a label's classes is taken for a missing-value code."""
     merges_rare_categories = FromReading(7)
     """A feature's rare categories become one, unless a schema declares them or `model.weights` has their features."""
+    keeps_named_categories = FromReading(8)
+    """A column in both `categorical` and `keep` is not merged, and a merge that would erase a column is refused."""
 
     # Images of the Hub
     follows_hub_class_labels = FromReading(3)
@@ -123,3 +125,5 @@ class ReadingRules:
     """Before, data sets were read by the rules of fedgen 0.8."""
     encodes_current_labels_and_domains = FromReading(8)
     """Before, imported data sets, images and tables were read by the rules of fedgen 0.9."""
+    encodes_current_categories = FromReading(9)
+    """Before, tables were read by the rules of fedgen 0.10."""

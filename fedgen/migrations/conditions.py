@@ -90,6 +90,13 @@ def encodes_objects_table_or_test_folder(tables: Tables) -> bool:
     return ":" in name or name == "table" or has_test_folder(tables)
 
 
+def chooses_categories(tables: Tables) -> bool:
+    """Return whether a table names columns as features, or takes its categories from `model.weights`."""
+    dataset = dataset_before_encoding(tables)
+    names_columns = bool(dataset.get("categorical") or dataset.get("keep"))
+    return dataset.get("name") == "table" and (names_columns or has_start_weights(tables))
+
+
 def trains_on_own_texts(tables: Tables) -> bool:
     """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
     return not is_part_of_banking77(dataset_before_encoding(tables).get("train", "banking77/train.csv"))

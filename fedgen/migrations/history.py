@@ -178,6 +178,9 @@ HISTORY: tuple[SettingChange, ...] = (
     ),
     Since("0.10", "dataset.encoding", of=("chat", "corpus", "table", *LABELLED_TEXTS), before=None),
     Since("0.10", "byzantine.acts_on", before="model"),
+    # 0.11
+    DefaultChanged("0.11", "dataset.reading", of=("table",), before=7, where=conditions.chooses_categories),
+    DefaultChanged("0.11", "dataset.reading", of=("encoded",), before=8, where=conditions.chooses_categories),
 )
 """All changes, oldest first."""
 

@@ -207,6 +207,7 @@ def _add_format(parser: argparse.ArgumentParser, source: str) -> None:
 
 
 def _predict(parsed: argparse.Namespace) -> int:
+    from fedgen.basics.notes import WarningNote
     from fedgen.basics.table_file_format import PLAIN
     from fedgen.files.table_file import TableFile, lines_of
     from fedgen.files.text import AS_OPTION, encoded_as
@@ -228,7 +229,7 @@ def _predict(parsed: argparse.Namespace) -> int:
             remarks |= dict.fromkeys(predictions.remarks)
             count += len(predictions)
     for remark in remarks:
-        print(f"note: {remark}", file=sys.stderr)
+        print(f"{'warning' if isinstance(remark, WarningNote) else 'note'}: {remark}", file=sys.stderr)
     if target is not None:
         print(f"Wrote {parsed.out}: {count:,} prediction{'s' * (count != 1)}.")
     return 0

@@ -1,4 +1,4 @@
-"""Warns that an export names rare categories, which a table's run has only if it is or continues an earlier one."""
+"""Warns that an export names rare categories, which a table's run has if it keeps them or continues an earlier one."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from fedgen.federation.data.reading import build_source
 from fedgen.files.categories import MIN_CATEGORY_ROWS
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.files.table import matching_name
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store.file_names import COLUMNS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
@@ -32,16 +33,21 @@ def warn_of_rare_categories(run: Path) -> dict[str, Any]:
     experiment = Recorded.read(run).experiment({})
     source = build_source(experiment)
     table: Any = source.inner() if isinstance(source, Encoded) else source
+    categorical, keep = ({matching_name(name, named) for name in names} for names in (table.categorical, table.keep))
+    kept = categorical & keep if table.rules.keeps_named_categories else set()
     if table.rules.merges_rare_categories and experiment.model.weights is None:
+        named = {name: categories for name, categories in named.items() if name in kept}
+    if not named:
         return schema
 
     frequent = _frequent_categories(table, data_folder(experiment.runtime.data_dir))
     rare = [name for name, categories in named.items() if not categories <= (frequent or {}).get(name, set())]
     if rare:
+        unwanted = "such columns in data.dataset.keep" if kept & {*rare} else "model.weights and data.dataset.reading"
         warnings.warn(
             f"the export {'may name' if frequent is None else 'names'} rare categories of {quote_names(rare)}, which "
             f"fewer than {MIN_CATEGORY_ROWS} rows have and which can identify individuals; before you share it, train "
-            "in a new run without model.weights and data.dataset.reading, which merges them",
+            f"in a new run without {unwanted}, which merges them",
             stacklevel=2,
         )
     columns = {column["name"]: column for column in schema.get("columns", ())}

@@ -5,6 +5,7 @@ from __future__ import annotations
 EXPERIMENT, RESOLVED, ENVIRONMENT, PARTITION = "experiment.toml", "resolved.toml", "environment.json", "partition.json"
 SHARDS = "shards.json.gz"
 COLUMNS, PREPARATION = "columns.json", "preparation.json"
+MERGED = "merged_categories.json"
 METRICS, EVENTS = "metrics.jsonl", "events.jsonl"
 CLIENTS, LINKS = "clients.csv", "links.csv"
 SITES = "sites.json"
@@ -25,13 +26,13 @@ AUDIT, AUDIT_PAGE = "audit.json", "audit.html"
 EARLIER = "earlier"
 """The folder with the result and the models of a finished run, for as long as more rounds are being added to it."""
 
-FIRST = (ENVIRONMENT, EXPERIMENT, MAIN, PARTITION, SHARDS, COLUMNS, PREPARATION, SITES, NETWORK, RESOLVED)
+FIRST = (ENVIRONMENT, EXPERIMENT, MAIN, PARTITION, SHARDS, COLUMNS, PREPARATION, MERGED, SITES, NETWORK, RESOLVED)
 """The files that are written before anything else, all or none."""
 
 ALL = (
     *(EXPERIMENT, RESOLVED, ENVIRONMENT, PARTITION, SHARDS, COLUMNS, PREPARATION, METRICS, EVENTS),
     *(CLIENTS, LINKS, SITES, PRIVACY, CHECKPOINTS, RESULT, MODEL, BEST, MAIN),
-    *(EXHIBITS, UPDATES, NETWORK, USAGE, TRACEBACKS, REPORT, FIGURES),
+    *(EXHIBITS, UPDATES, NETWORK, MERGED, USAGE, TRACEBACKS, REPORT, FIGURES),
 )
 
 NO_METRICS = ("round", "client", "byzantine", "samples", "held_back", "name")

@@ -261,6 +261,12 @@ class EncodedInputReader(InputReader):
     def record(self) -> dict[str, Json]:
         return {**vars(self), "inner": {"kind": self.inner.name, **self.inner.record()}}
 
+    def private_record(self) -> dict[str, Json]:
+        return self.inner.private_record()
+
+    def with_private_record(self, record: Mapping[str, Any]) -> InputReader:
+        return replace(self, inner=self.inner.with_private_record(record))
+
     @classmethod
     def of(cls, record: Mapping[str, Any]) -> EncodedInputReader:
         return cls(**{**record, "inner": read_intake(record["inner"])})

@@ -85,9 +85,9 @@ class Encoded(Source):
     revision: Revision = None
     norm: Norm = 10.0
     reading: Annotated[
-        Literal[0, 1, 2, 3, 4, 5, 6, 7, 8],
-        Field(description="version of the rules for reading samples; 0 to 7 reproduce older runs"),
-    ] = 8
+        Literal[0, 1, 2, 3, 4, 5, 6, 7, 8, 9],
+        Field(description="version of the rules for reading samples; 0 to 8 reproduce older runs"),
+    ] = 9
 
     def count_clients(self, folder: Path) -> int:
         return int(self.inner().count_clients(folder))
@@ -171,6 +171,8 @@ class Encoded(Source):
                 getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2)
             ):
                 table = {"reading": 6} | table
+        if table["name"] == "table" and not ReadingRules(self.reading).encodes_current_categories:
+            table = {"reading": 7} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
 

@@ -167,6 +167,8 @@ def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], beyond: Coll
     if not beyond:
         return ""
     rows = Counter(cell for cell in cells if cell in beyond)
+    if column.rare_share is not None:
+        return f"column {column.name!r}: {rows.total():,} of {len(cells):,} cells are unknown, and became {OTHER!r}"
     became = "the nearest number in its range" if column.outside == "clip" else f"the category {OTHER!r}"
     remark = (
         f"column {column.name!r}: {rows.total():,} of {len(cells):,} cells are not as declared, and became {became}"

@@ -6,18 +6,20 @@ Exported models carry this code, so it and its imports may use only the standard
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf, nan
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, suggest
 from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, matching_name, plain_cells
 from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.files.values import Frame, as_codes, cell_of, is_many
-from fedgen.plugins.tables.column_features import fill_of, parser_of, undeclared_remark
+from fedgen.plugins.tables.column_features import OTHER, fill_of, parser_of, undeclared_remark
 from fedgen.plugins.tables.column_kind import ReadingHints
 from fedgen.plugins.tables.columns import AmbiguousCell, invalid_numbers, plain_numbers
 from fedgen.plugins.tables.declared.declared_table import numbers_of, replacements_of, with_declared_spellings
@@ -25,17 +27,22 @@ from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.missing_value_codes import new_sentinels
 from fedgen.plugins.tables.inference.reader_versions import READERS, TableReader
 from fedgen.plugins.tables.schema import FILLED
+from fedgen.plugins.tables.unknown_categories import describe_excess, hash_of, near_spellings
 from fedgen.plugins.tables.value_replacements import with_same_numbers
 
 
 @dataclass(frozen=True)
 class NewColumn:
-    """A column of new rows. `values` maps cells to numbers or category indices: NaN if missing, inf if skipped."""
+    """A column of new rows. `values` maps cells to numbers or category indices: NaN if missing, inf if skipped.
+
+    `unknown` counts the rows of the cells that have become "other", and that training did not have.
+    """
 
     declared: DeclaredColumn
     cells: Sequence[str]
     values: Mapping[str, float]
     remark: str = ""
+    unknown: Counter[str] = field(default_factory=Counter)
 
     def features(self) -> list[list[float]]:
         """Return each row's features, with NaN for a missing value that is not imputed."""
@@ -76,7 +83,8 @@ class TableForm:
 
     def features(self, data: Any) -> list[list[float]]:
         """Encode rows in memory (see `in_memory`). Undeclared cells give a warning, and invalid ones SettingError."""
-        _, new_columns = self.new_columns(self.in_memory(data))
+        table, new_columns = self.new_columns(self.in_memory(data))
+        self.check_unknown({column.declared.name: column.unknown for column in new_columns}, len(table.places))
         for remark in filter(None, (column.remark for column in new_columns)):
             warnings.warn(remark, stacklevel=2)
         columns = [column.features() for column in new_columns]
@@ -154,6 +162,11 @@ class TableForm:
         errors.check()
         return read, columns
 
+    def check_unknown(self, unknown: Mapping[str, Counter[str]], rows: int, instead: str = "") -> None:
+        """Raise SettingError if a column of so many `rows` has too many `unknown` cells, as with another coding."""
+        problems = (describe_excess(column, unknown.get(column.name, Counter()), rows) for column in self.columns)
+        ErrorCollector(*(f"{problem}{instead}" for problem in problems if problem)).check()
+
     @property
     def drops_rows(self) -> bool:
         """Whether rows with missing values are dropped, as the setting `missing` of any feature column indicates."""
@@ -199,18 +212,34 @@ class TableForm:
         parse = parser_of(column, self.empty)
         sentinels = new_sentinels(distinct.keys(), column) if READERS[self.reading].extra_checks else ()
 
-        # Each distinct cell is parsed once. An invalid one is an error, unless its rows are to be skipped.
+        parsed = {cell: (nan, "") if cell in sentinels else parse(cell) for cell in distinct}
+
+        # The "other" of merged categories takes new values, but no other spelling or coding of the kept ones.
+        unknown = Counter[str]()
+        near: dict[str, str] = {}
+        if column.rare_share is not None:
+            for cell in (cell for cell, (_, objection) in parsed.items() if objection):
+                if cell.lower() == OTHER or hash_of(cell) in column.merged:
+                    parsed[cell] = parsed[cell][0], ""
+            unknown.update(cell for cell in cells if parsed[cell][1])
+            near = near_spellings(unknown, (name for name in column.categories if name.lower() not in self.empty))
+        skips_unknown = skip and bool(describe_excess(column, unknown, len(cells)))
+
+        # An invalid cell is an error, unless its rows are to be skipped.
         values: dict[str, float] = {}
         undeclared = set[str]()
         errors = ErrorCollector()
-        for cell in distinct:
-            value, objection = (nan, "") if cell in sentinels else parse(cell)
-            refused = value is None or (bool(objection) and column.outside == "refuse")
+        for cell, (value, objection) in parsed.items():
+            refused = (
+                value is None or cell in near or (bool(objection) and (column.outside == "refuse" or skips_unknown))
+            )
             is_missing = not refused and value != value and column.missing == "refuse"  # only NaN differs from itself
             if (refused or is_missing) and not skip:
                 in_full = len(errors.lines) < MOST_SHOWN
                 problem = (
-                    _describe_invalid(table, original, column, cell, is_missing, cell in sentinels) if in_full else cell
+                    _describe_invalid(table, original, column, cell, is_missing, cell in sentinels, near.get(cell, ""))
+                    if in_full
+                    else cell
                 )
                 errors.lines.append(f"{problem}{instead}")
             values[cell] = inf if refused or value is None else float(value)  # inf marks the rows to skip
@@ -229,7 +258,9 @@ class TableForm:
                 f"column {column.name!r} has {shown}{' or the like' * (len(sentinels) > 1)} in {rows}, {FAR}: treated "
                 f"as missing; {_sentinel_remedy(column, shown)}"
             )
-        return NewColumn(column, cells, values, "; ".join(filter(None, remarks)))
+        remark = "; ".join(filter(None, remarks))
+        has_other = bool(undeclared) and column.outside == "other"
+        return NewColumn(column, cells, values, WarningNote(remark) if has_other else remark, unknown)
 
 
 FAR = "far from all that the model learned from"
@@ -326,14 +357,22 @@ def new_features(record: Mapping[str, Any], data: Any) -> list[list[float]]:
 
 
 def _describe_invalid(
-    table: CellTable, original: CellTable, column: DeclaredColumn, cell: str, is_missing: bool, is_sentinel: bool
+    table: CellTable,
+    original: CellTable,
+    column: DeclaredColumn,
+    cell: str,
+    is_missing: bool,
+    is_sentinel: bool,
+    near: str,
 ) -> str:
-    """Describe an invalid cell, with its location and a remedy."""
+    """Describe an invalid cell, with its location and a remedy. `near` is the category that it may misspell."""
     cells = table.columns[column.name]
     row = cells.index(cell)
     others = cells.count(cell) - 1
     shown = original.columns[column.name][row]
     problem = f"no value ({shown!r}); fill it" if is_missing else f"{shown!r}; {_describe_valid(column, shown)}"
+    if near:
+        problem = f"{shown!r}; training had no such category (did you mean {near!r}?); correct it, or write {OTHER!r}"
     if is_sentinel:
         problem = f"{shown}, {FAR}; fill it, or {_sentinel_remedy(column, shown)}"
     more = f" and {others:,} more" if others else ""

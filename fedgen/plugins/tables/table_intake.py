@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -49,12 +50,18 @@ class TableInputReader(TableForm, InputReader):
         decimal: Mark | None = None
         first = 0
         errors = ErrorCollector()
+        unknown = defaultdict[str, Counter[str]](Counter)
+        waiting: list[RawSamples] = []  # the last block waits until the unknown cells of the whole file are counted
         options = {"header": not self.every, "blank_rows": True, "every_row": self.every_row}
         for rows in table_blocks(self._existing(path), errors=errors, version=self.reading, **options):
+            yield from waiting
             table = samples_of(rows, READERS[self.reading], self.every_row)
-            samples, decimal = errors.also(partial(self.samples, table, skip, decimal, first))
-            yield samples if len(samples.x) == len(rows.places) else _with_blank_rows(samples, rows.places, first)
+            samples, decimal = errors.also(partial(self.samples, table, skip, decimal, first, unknown=unknown))
+            waiting = [samples if len(samples.x) == len(rows.places) else _with_blank_rows(samples, rows.places, first)]
             first += len(rows.places)
+        if not skip:
+            self.check_unknown(unknown, first, f", {SKIP}")
+        yield from waiting
 
     def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         """Yield all rows of a file, with their labels, as one block. An invalid cell raises SettingError."""
@@ -74,10 +81,26 @@ class TableInputReader(TableForm, InputReader):
         return samples
 
     def samples(
-        self, table: CellTable, skip: bool, decimal: Mark | None = None, first: int = 0, labelled: bool = False
+        self,
+        table: CellTable,
+        skip: bool,
+        decimal: Mark | None = None,
+        first: int = 0,
+        labelled: bool = False,
+        unknown: Mapping[str, Counter[str]] | None = None,
     ) -> tuple[RawSamples, Mark | None]:
-        """Encode a table of texts that follows `first` rows, and return it with the decimal mark, if known."""
+        """Encode a table of texts that follows `first` rows, and return it with the decimal mark, if known.
+
+        If the table is a block of a file, its unknown cells are added to `unknown`, which the caller checks.
+        """
         table, new_columns = self.new_columns(table, decimal, skip, f", {SKIP}", labelled)
+        if unknown is not None:
+            for each in new_columns:
+                unknown[each.declared.name].update(each.unknown)
+        elif not skip:
+            self.check_unknown(
+                {each.declared.name: each.unknown for each in new_columns}, len(table.places), f", {SKIP}"
+            )
         columns = [
             CodedColumn(column.declared, np.fromiter(map(column.values.__getitem__, column.cells), np.float64))
             for column in new_columns
@@ -102,9 +125,29 @@ class TableInputReader(TableForm, InputReader):
         return RawSamples(x, extra_columns, blank, remarks, table.places, replace(form, cells={})), mark
 
     def record(self) -> dict[str, Json]:
-        columns = [to_json(column, brief=True) for column in self.columns]
+        columns = [to_json(replace(column, merged=frozenset()), brief=True) for column in self.columns]
         answers: dict[str, Json] = {} if self.answers is None else {"answers": to_json(self.answers, brief=True)}
         return {**to_json(self), "columns": columns, **answers}
+
+    def private_record(self) -> dict[str, Json]:
+        return {
+            column.name: {
+                "categories": [*column.categories],
+                "share": column.rare_share,
+                "hashes": [*sorted(column.merged)],
+            }
+            for column in self.columns
+            if column.rare_share is not None
+        }
+
+    def with_private_record(self, record: Mapping[str, Any]) -> TableInputReader:
+        def complete(column: DeclaredColumn) -> DeclaredColumn:
+            known = record.get(column.name)
+            if known is None or tuple(known["categories"]) != column.categories:
+                return column
+            return replace(column, rare_share=known["share"], merged=frozenset(known["hashes"]))
+
+        return replace(self, columns=tuple(map(complete, self.columns)))
 
 
 def _with_blank_rows(samples: RawSamples, places: Sequence[tuple[Path, int]], first: int) -> RawSamples:

@@ -58,7 +58,8 @@ class DeclaredColumn:
 
     `type` is as in the file, and `kind` as in `Column` ("" if it has no features). `low` and `high` are `range` as
     numbers. `fill` and `seen` are the imputed value and rounded range of the training rows, and `computed` is the
-    column that a formula gives.
+    column that a formula gives. Without a schema file, `rare_share` is the share of rows whose categories were merged
+    into "other", and `merged` has the hashes of these categories, which stay in the run folder.
     """
 
     name: str
@@ -81,6 +82,8 @@ class DeclaredColumn:
     seen: tuple[float, float] | None = None
     computed: Column | None = None
     same: Same = field(default_factory=dict)
+    rare_share: float | None = None
+    merged: frozenset[str] = frozenset()
 
     @property
     def in_file(self) -> DeclaredColumn:

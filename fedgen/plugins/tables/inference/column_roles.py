@@ -199,7 +199,8 @@ class TableSettings:
 class Roles:
     """The roles of a table's columns. The client column may be a feature too.
 
-    `left` maps automatically dropped columns to the reason. `named` holds the columns that the experiment names.
+    `left` maps automatically dropped columns to the reason. `named` holds the columns that the experiment names,
+    and `with_all_categories` those that it names in both `categorical` and `keep`.
     """
 
     label: str
@@ -210,6 +211,7 @@ class Roles:
     categorical: frozenset[str] = frozenset()
     named: frozenset[str] = frozenset()
     same: Mapping[str, Same] = field(default_factory=dict)
+    with_all_categories: frozenset[str] = frozenset()
 
     @property
     def used(self) -> tuple[str, ...]:
@@ -280,6 +282,7 @@ def roles_of(table: CellTable, settings: TableSettings) -> Roles:
         frozenset({*categorical, *(name for name in keep if name == client), *_of_kind(table, "category")}),
         frozenset(name for name in named if name is not None),
         {matching_name(name, known): same for name, same in settings.same.items()},
+        frozenset(categorical & keep),
     )
 
 

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.notes import quoting_cells
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, most_categories
 from fedgen.files.numerals import find_unusable_numbers
@@ -25,7 +26,13 @@ from fedgen.plugins.tables.columns import CATEGORY
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.cleaning import unify_categories, usable_rows
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings, roles_of
-from fedgen.plugins.tables.inference.rare_categories import ALL_RARE, earlier_columns, with_final_categories
+from fedgen.plugins.tables.inference.rare_categories import (
+    ALL_RARE,
+    check_continued,
+    check_remains,
+    earlier_columns,
+    with_final_categories,
+)
 from fedgen.plugins.tables.inference.reader_versions import TableReader
 from fedgen.plugins.tables.schema import FILLED, OWN_CATEGORY, Column, Missing, empty_line, impute_missing, missing_mask
 from fedgen.plugins.tables.value_replacements import Same
@@ -42,13 +49,14 @@ class MissingValuePolicy:
 
 
 def features(
-    table: CellTable, roles: Roles, where: str, missing_policy: MissingValuePolicy, merges_rare: bool = False
+    table: CellTable, roles: Roles, where: str, missing_policy: MissingValuePolicy, rules: ReadingRules
 ) -> tuple[Array, dict[str, Column], tuple[DeclaredColumn, ...]]:
     """Return x[s, d], {name: schema column}, and the features as a schema file would declare them.
 
     Columns that are constant in the training rows (in all rows, for reading 2) are left out, unless the experiment
-    names them, its start weights have them or there are no others. `merges_rare` counts training and test rows alike.
+    names them, its start weights have them or there are no others. Rarity counts training and test rows alike.
     """
+    merges_rare = rules.merges_rare_categories
     earlier = earlier_columns() if merges_rare else {}
     wanted = {*roles.named, *earlier}
     rows = missing_policy.training if missing_policy.reader.extra_checks else np.ones(len(table.places), np.bool_)
@@ -62,7 +70,7 @@ def features(
     declared = infer_columns(table, roles, kept, where, missing_policy)
     if merges_rare:
         declared = tuple(
-            with_final_categories(column, table.columns[column.name], missing_policy.empty, earlier.get(column.name))
+            _merge_column(column, table, roles, earlier.get(column.name), missing_policy.empty, rules, where)
             for column in declared
         )
     all_rare = [each.name for each in declared if each.categories == (OTHER,) and each.name not in wanted]
@@ -87,6 +95,26 @@ def features(
 
     left_out = {name: Column(name, "left out", why=why) for name, why in reasons.items()}
     return x, left_out | {column.name: column for column in used}, declared
+
+
+def _merge_column(
+    column: DeclaredColumn,
+    table: CellTable,
+    roles: Roles,
+    earlier: DeclaredColumn | None,
+    empty: Collection[str],
+    rules: ReadingRules,
+    where: str,
+) -> DeclaredColumn:
+    """Merge a column's rare categories. Raises SettingError if that would erase what the user has asked for."""
+    cells = table.columns[column.name]
+    is_kept = rules.keeps_named_categories and column.name in roles.with_all_categories
+    merged = with_final_categories(column, cells, empty, earlier, is_kept)
+    if rules.keeps_named_categories and earlier is not None:
+        check_continued(merged, earlier, cells, empty)
+    elif rules.keeps_named_categories and column.name in roles.named:
+        check_remains(merged, empty, where)
+    return merged
 
 
 def _is_constant(cells: Sequence[str], rows: NDArray[np.bool_]) -> bool:
@@ -281,9 +309,8 @@ def all_errors(
             with errors.collecting():
                 labels(table, roles.label)
         with errors.collecting():
-            features(
-                table, roles, settings.path, MissingValuePolicy(missing, settings.empty, training, settings.reader)
-            )
+            policy = MissingValuePolicy(missing, settings.empty, training, settings.reader)
+            features(table, roles, settings.path, policy, ReadingRules(settings.reading))
     return errors.error
 
 

@@ -86,5 +86,5 @@ class SecondReader(TableReader):
 
 CURRENT_READER = TableReader()
 
-READERS = {1: SecondReader(), 2: SecondReader(), **dict.fromkeys((3, 4, 5, 6, 7), CURRENT_READER)}
+READERS = {1: SecondReader(), 2: SecondReader(), **dict.fromkeys((3, 4, 5, 6, 7, 8), CURRENT_READER)}
 """The reader for each `reading` of the data set "table"."""
