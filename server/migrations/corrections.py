@@ -26,7 +26,8 @@ from fedgen.migrations.conditions import (
     trains_on_own_texts,
 )
 from fedgen.migrations.retired import RETIRED, RetiredSwitch, retired_in_use
-from fedgen.server.store.file_names import CLIENT_TESTS, PARTITION, PREPARATION
+from fedgen.server.store.file_names import CLIENT_TESTS, COLUMNS, PARTITION, PREPARATION
+from fedgen.server.store.merged_categories import has_merged_categories
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
@@ -377,6 +378,11 @@ def _may_keep_optimizer_in_custom_loop(run: StoredRun) -> bool:
     return is_kept and has_state and not is_unused
 
 
+def _merges_by_server_samples(run: StoredRun) -> bool:
+    has_sites = get(run.config, "data.dataset.name") == "sites" and not _has_any(run, "model", "weights")
+    return has_sites and has_merged_categories(run.contents(PREPARATION), run.contents(COLUMNS))
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -595,6 +601,12 @@ CORRECTIONS: tuple[Correction, ...] = (
         "fit_optimizer_state",
         "context.optimizer lost its state in every round, despite training.keep_optimizer",
         _may_keep_optimizer_in_custom_loop,
+    ),
+    Correction(
+        "rare_at_server",
+        "the categories that were rare in the server's samples were merged at all sites",
+        _merges_by_server_samples,
+        is_kept=True,
     ),
 )
 """All corrections, oldest first."""

@@ -557,5 +557,5 @@ def test_sites_are_never_pooled_and_keep_the_labels_of_their_run(write, tmp_path
     experiment = for_sites(Experiment(data={"clients": 1}, model={"loss": "huber"}), file)
     assert (experiment.data.clients, experiment.data.dataset.name) == (2, "sites")
     assert own_samples(experiment, file).kind == "numbers"
-    accepted = SimpleNamespace(preparation={"targets": {"kind": "classes"}})
+    accepted = SimpleNamespace(preparation={"targets": {"kind": "classes"}}, columns={})
     assert own_samples(experiment, file, accepted).classes == ("1", "3", "14")

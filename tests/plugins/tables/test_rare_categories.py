@@ -8,8 +8,12 @@ import warnings
 import pytest
 
 import fedgen
+from fedgen.data.preparation import read_labelled
+from fedgen.plugins.sites.server.agreement import for_sites, offer_of, own_samples
+from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.plugins.tables.drafting.draft import draft_schema
 from fedgen.plugins.tables.table_source import OwnTable
+from fedgen.plugins.tables.unknown_categories import hash_of
 
 DIAGNOSES = ["zoster"] + ["yaws"] * 4 + ["gout"] * 5 + ["cold", "flu"] * 45
 
@@ -104,7 +108,10 @@ def test_an_export_names_no_rare_value_and_predicts_its_rows(tmp_path):
     assert b"yaws" not in contents
     assert '{"diagnosis": "other", "age": 50}' in (out / "README.md").read_text()
     rows = [{"diagnosis": name, "age": 30} for name in ("zoster", "other", "flu")]
-    zoster, other, flu = fedgen.predict(out, rows).probabilities.tolist()
+    with pytest.warns(UserWarning, match="'diagnosis': 1 of 3 cells"):
+        zoster, other, flu = fedgen.predict(out, rows).probabilities.tolist()
+    assert not any(hash_of(name).encode() in contents for name in ("zoster", "yaws"))
+    assert hash_of("zoster") in (run / "merged_categories.json").read_text()
     assert zoster == other != flu
 
     # More rows of a merged category do not change the features of these weights.
@@ -155,6 +162,41 @@ def test_a_column_of_only_rare_categories_is_left_out(tmp_path):
     assert (family["role"], family["why"]) == ("left out", "only rare categories")
     assert len(fedgen.predict(run, table).probabilities) == 100
     assert load(table, ignore=["age"])["family"] == ("other",), "a run needs a feature"
+
+
+def test_a_column_in_categorical_and_keep_keeps_its_categories_and_exports_warn(tmp_path):
+    table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES, ward=["icu"] + ["day", "night", "day"] * 33)
+    run = train(table, tmp_path / "run", categorical=["Diagnosis", "ward"], keep=["diagnosis"])
+    assert categories_of(run) == ["cold", "flu", "gout", "yaws", "zoster"]
+    (warning,) = export(run, tmp_path / "export")
+    assert "of 'diagnosis', " in warning
+    assert "data.dataset.keep" in warning
+    assert "icu" not in (tmp_path / "export" / "preparation.json").read_text()
+    assert "yaws" not in load(table, categorical=["diagnosis"], keep=["diagnosis"], reading=7)["diagnosis"]
+
+
+@pytest.mark.parametrize("setting", ["categorical", "keep"])
+def test_a_named_column_of_which_nothing_would_remain_is_refused(setting, tmp_path):
+    table = write(tmp_path / "a.csv", family=[f"Smith{chr(97 + row // 4)}" for row in range(100)])
+    with pytest.raises(fedgen.SettingError, match=r"'family'.*both categorical and keep"):
+        load(table, **{setting: ["family"]})
+    assert len(load(table, categorical=["family"], keep=["family"])["family"]) == 25
+    assert load(table, **{setting: ["family"]}, reading=7)["family"] == ("other",)
+
+
+def test_the_samples_of_a_server_are_not_merged_unless_its_run_began_so(tmp_path):
+    table = {"name": "table", "path": str(write(tmp_path / "a.csv", diagnosis=DIAGNOSES)), "label": "ill"}
+    file = SitesFile(tmp_path / "sites.toml", SitesKeys(names=["a", "b"], test=table))
+    experiment = for_sites(fedgen.Experiment(model={"name": "logistic"}), file)
+    offer = offer_of(experiment, own_samples(experiment, file))
+    assert offer.columns["columns"][0]["categories"] == ["cold", "flu", "gout", "yaws", "zoster"]
+    assert offer_of(experiment, own_samples(experiment, file, offer)) == offer
+    with pytest.raises(fedgen.SettingError, match="'grippe'"):
+        read_labelled(offer.reading, write(tmp_path / "b.csv", diagnosis=["grippe", *DIAGNOSES]), tmp_path)
+
+    merged = offer_of(experiment, OwnTable(path=table["path"], label="ill").load(tmp_path))
+    del merged.preparation["intake"]["columns"][0]["rare_share"]  # as 0.10 has stored it
+    assert offer_of(experiment, own_samples(experiment, file, merged)).reading.intake == merged.reading.intake
 
 
 def test_the_command_prints_the_warning_without_a_place_in_the_source(tmp_path):

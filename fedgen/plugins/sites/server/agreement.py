@@ -31,7 +31,9 @@ from fedgen.plugins.sites.client.offer import Offer, RunManifest
 from fedgen.plugins.sites.client.request import LABEL_COUNTS, Answer, Request, version_mismatch, versions
 from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
+from fedgen.plugins.tables.inference.rare_categories import reading_sample
 from fedgen.server import experiment_file
+from fedgen.server.store.merged_categories import has_merged_categories
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.label_kinds import WITH_KIND
@@ -84,16 +86,20 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
 def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None = None) -> Dataset:
     """Load the server's test samples, which also define how sites read theirs, and its validation samples.
 
-    A run that has begun keeps the kind of labels of the offer that its sites have `accepted`.
+    A run that has begun keeps the kind of labels and the merged categories of the offer that its sites have `accepted`.
     """
+    began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
 
     def load(key: str, chosen: Choice) -> Dataset:
         began_with_classes = accepted is not None and get(accepted.preparation, "targets.kind") == "classes"
         if began_with_classes and chosen.name in WITH_KIND and chosen.params["kind"] == "auto":
             chosen = Choice.model_validate({**chosen.model_dump(), "kind": "classes"})
-        return _load_server_samples(experiment, file, key, chosen)
+        with reading_sample(not began_merged):
+            return _load_server_samples(experiment, file, key, chosen)
 
     test = load("test", file.keys.test)
+    if accepted is not None and began_merged:
+        test = replace(test, intake=accepted.reading.intake)
     if file.keys.validation is None:
         return test
     validation = load("validation", file.keys.validation)
