@@ -50,7 +50,7 @@ def test_identifiers_are_left_out_and_named(name: str, cells: Any, tmp_path: Pat
     schema = column(name, cells, tmp_path)
     assert schema.features == ("age",)
     assert f"left out: {name} (an identifier)" in schema.sentence
-    assert column(name, cells, tmp_path, categorical=[name]).features[0].startswith(f"{name} = ")
+    assert column(name, cells, tmp_path, categorical=[name], keep=[name]).features[0].startswith(f"{name} = ")
 
 
 @pytest.mark.parametrize(

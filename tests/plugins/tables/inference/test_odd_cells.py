@@ -132,7 +132,7 @@ def test_cells_are_parsed_as_intended(cells: list[str], ends: tuple[float, float
 def test_categories_that_may_be_numbers_are_named(cells: list[str], tmp_path: Path) -> None:
     write(tmp_path, "table.csv", table("value", cells))
     assert any("set categorical = ['value']" in remark for remark in load(tmp_path, "table").remarks)
-    assert all("rare categories" in remark for remark in load(tmp_path, "table", categorical=["value"]).remarks)
+    assert not load(tmp_path, "table", categorical=["value"], keep=["value"]).remarks
 
 
 MIXED = [f"{day:02}.03.2024" for day in range(1, 20)] + [f"2024-04-{day:02}" for day in range(1, 20)]

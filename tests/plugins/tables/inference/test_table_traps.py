@@ -82,7 +82,7 @@ def test_dates_are_those_of_the_calendar(form: str, tmp_path: Path) -> None:
 def test_prices_and_dates_that_are_categories_are_named(cells: list[str], tmp_path: Path) -> None:
     write(tmp_path, "table.csv", column(cells))
     assert "read as 3 categories" in "".join(load(tmp_path, "table").remarks)
-    assert all("rare categories" in remark for remark in load(tmp_path, "table", categorical=["v"]).remarks)
+    assert not load(tmp_path, "table", categorical=["v"], keep=["v"]).remarks
 
 
 def test_people_were_born_in_the_past(tmp_path: Path) -> None:
