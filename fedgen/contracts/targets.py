@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 import torch
 from torch import Tensor
+
+from fedgen.contracts.text_model import TextForm
 
 TargetKind = Literal["classes", "numbers", "labels", "tokens", "masks", "custom"]
 
@@ -65,6 +67,7 @@ class Targets:
         given: The user's integer targets, unless they are all the class indices from 0 on. Classes may then be
             IGNORED too.
         has_declared_order: Whether the data number their named classes themselves, as a `ClassLabel` does.
+        text_form: The task and the padding of tokens for a model of transformers.
     """
 
     kind: TargetKind
@@ -72,6 +75,7 @@ class Targets:
     names: tuple[str, ...] = ()
     given: GivenLabels | None = None
     has_declared_order: bool = False
+    text_form: TextForm = field(default_factory=TextForm)
 
     @property
     def classes(self) -> int:
@@ -82,6 +86,11 @@ class Targets:
     def has_unlabelled(self) -> bool:
         """Whether the targets are classes, of which some may be IGNORED."""
         return self.kind == "classes" and self.given is not None and self.given.ignore_index is not None
+
+    @property
+    def are_tags(self) -> bool:
+        """Whether the targets are tags of tokens, for the token head of a model of transformers."""
+        return self.text_form.task == "tags"
 
     @classmethod
     def of(cls, kind: TargetKind, names: tuple[str, ...], y: Tensor, given: GivenLabels | None = None) -> Targets:

@@ -21,6 +21,7 @@ from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import GivenLabels, Targets
+from fedgen.contracts.text_model import TextForm
 from fedgen.data.intake import SKIP, ArrayInputReader
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
@@ -34,6 +35,7 @@ PLACES = {
     "embedded texts": "fedgen.data.language.texts:Embedded",
     "tokens of texts": "fedgen.data.language.texts:Tokens",
     "sentence pairs": "fedgen.data.language.text_pairs:TokenPairs",
+    "tokens of a tokenizer": "fedgen.data.language.token_intake:TokenInputReader",
     "prompts": "fedgen.data.language.prompts:Prompts",
     "arrays": "fedgen.data.intake:ArrayInputReader",
     "encoded samples": "fedgen.data.embedded.embeddings:EncodedInputReader",
@@ -118,7 +120,8 @@ class Preparation:
     def ready(self, raw: RawSamples) -> Tensor:
         """Return the model's input x[s, ...]. Raises SettingError if the shape differs from that in training."""
         x = torch.from_numpy(np.array(raw.x))
-        if tuple(x.shape[1:]) != self.shape:
+        takes_any_length = self.targets.text_form.task is not None
+        if tuple(x.shape[1:]) != self.shape and not takes_any_length:
             raise SettingError(f"samples are {[*x.shape[1:]]}, and the model takes {[*self.shape]}")
         if self.dtype == torch.uint8 and bool((x != x.to(self.dtype)).any()):
             raise SettingError(f"samples run from {int(x.min())} to {int(x.max())}, and the model takes 0 to 255")
@@ -143,7 +146,7 @@ class Preparation:
         if form is None or self.output_kind == "legacy":
             return None
         count = outputs[0].numel() if self.targets.kind == "numbers" else form.logits(outputs[:1]).shape[-1]
-        has_more = self.targets.kind == "classes" and count > self.targets.outputs
+        has_more = (self.targets.kind == "classes" or self.targets.are_tags) and count > self.targets.outputs
         return form.logits(outputs) if count == self.targets.outputs or has_more else None
 
     def output_names(self, count: int) -> tuple[str, ...]:
@@ -171,6 +174,7 @@ class Preparation:
             given_y=given,
             given_labels=self.targets.given,
             has_declared_order=self.targets.has_declared_order,
+            text_form=self.targets.text_form,
             target_scaling=self.target_scaling,
         )
 
@@ -192,6 +196,7 @@ class Preparation:
                 **({"given": [self.given_y[0], [*self.given_y[1]]]} if self.given_y else {}),
                 **({"labels": {**vars(labels), "values": [*labels.values]}} if labels else {}),
                 **({"has_declared_order": True} if self.targets.has_declared_order else {}),
+                **({"text_form": vars(self.targets.text_form)} if self.targets.text_form.task else {}),
                 **({"scaling": _record_of(self.target_scaling)} if self.target_scaling else {}),
             },
             **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
@@ -215,7 +220,12 @@ class Preparation:
                 DTYPES[record["dtype"]],
                 _scaling(record["scaling"]),
                 Targets(
-                    targets["kind"], targets["outputs"], tuple(targets["names"]), given, "has_declared_order" in targets
+                    targets["kind"],
+                    targets["outputs"],
+                    tuple(targets["names"]),
+                    given,
+                    "has_declared_order" in targets,
+                    TextForm(**targets.get("text_form", {})),
                 ),
                 tuple(targets["shape"]),
                 targets["column"],

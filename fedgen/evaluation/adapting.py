@@ -110,7 +110,7 @@ def with_call(measure: object, call: PerSample) -> PerSample:
     """Give a new function the traits of a loss or metric."""
     if isinstance(measure, Measure):
         return Adapted(measure, call)
-    vars(call).update(vars(declared_traits(measure)))
+    vars(call).update(vars(declared_traits(measure)), weigh_batch=getattr(measure, "weigh_batch", None))
     return call
 
 

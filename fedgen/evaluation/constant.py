@@ -29,7 +29,8 @@ def constant_scores(targets: Targets, y: Tensor) -> dict[str, float]:
     most, present = float(shares.max()), max(1, int((counts > 0).sum()))
     entropy = float(torch.special.entr(shares).sum())
     if targets.kind == "tokens":
-        return {"token_accuracy": most, "token_cross_entropy": entropy, "perplexity": exp(entropy)}
+        losses = dict.fromkeys(("token_cross_entropy", "token_mean_cross_entropy"), entropy)
+        return {"token_accuracy": most, **losses, "perplexity": exp(entropy)}
     is_binary = targets.classes == 2
     overlap, averaged = (float(shares[1]), 1) if is_binary else (most, present)
     return {

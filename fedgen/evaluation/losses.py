@@ -97,6 +97,16 @@ def token_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     return (each * counted).sum(-1) / counted.sum(-1).clamp_min(1)
 
 
+@register("loss", "token_mean_cross_entropy")
+@measure("tokens", lower_is_better=True, weigh=tokens_of, takes_logits=True)
+def token_mean_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Like token_cross_entropy, but all scored tokens of a batch weigh the same in training, as in transformers."""
+    return token_cross_entropy(outputs, targets)
+
+
+vars(token_mean_cross_entropy)["weigh_batch"] = tokens_of
+
+
 @dataclass(frozen=True)
 class WeighedCrossEntropy(Measure):
     """-(1 - smoothing) w_y log p_y - smoothing / C sum_c w_c log p_c, as in torch's unreduced CrossEntropyLoss.

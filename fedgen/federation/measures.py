@@ -12,8 +12,9 @@ from fedgen.custom.arguments import Convention, bind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import TorchLoss, with_options
+from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss, with_options
 from fedgen.settings.choice import Choice
+from fedgen.settings.sections import ModelSection
 
 KEYS = {"loss": "model.loss", "metric": "model.metrics"}
 
@@ -49,3 +50,10 @@ def build_measure(kind: str, setting: str | Choice, targets: Targets) -> Any:
     if not chosen.params or isclass(member := find_measure(kind, chosen)):
         return registry.build(kind, chosen.name, chosen.params, targets=targets)
     return member.for_targets(targets) if isinstance(member, TorchLoss) else member
+
+
+def find_ignored_token(section: ModelSection, loss: object) -> int | None:
+    """Return the target token that the measures leave out, if there is one."""
+    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in CROSS_ENTROPY_LOSSES:
+        return loss.ignore_index
+    return section.ignored_target if isinstance(section.ignored_target, int) else None

@@ -16,13 +16,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.embedded.encoder_device import cache_label
-from fedgen.federation.data.reading import build_source, create_input_trial, read_with_trial, trains_gan
+from fedgen.federation.data.reading import (
+    build_source,
+    create_input_trial,
+    may_feed_transformers,
+    read_with_trial,
+    trains_gan,
+)
 from fedgen.federation.data.standardising import normalises_itself, rule_for_inputs, rule_for_targets, standardise_data
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial
@@ -104,9 +111,17 @@ def load_dataset(experiment: Experiment) -> Loaded:
     dataset = standardise_data(experiment, dataset)
     loaded = Loaded.of(dataset)
     if _CACHE is not None:
-        depends_on_module = bool(dataset.label_names) or (input_trial is not None and input_trial.was_tried)
+        has_tokens_for_model = may_feed_transformers(experiment) and _may_depend_on_text_model(experiment, dataset)
+        was_tried = input_trial is not None and input_trial.was_tried
+        depends_on_module = bool(dataset.label_names) or was_tried or has_tokens_for_model
         _CACHE[key_with_module if depends_on_module else key_without_module] = loaded
     return loaded
+
+
+def _may_depend_on_text_model(experiment: Experiment, dataset: Dataset) -> bool:
+    """Return whether the samples may have been a tokenizer's records, or their targets may be tags."""
+    has_own_tokens = names_custom_code(experiment.data.dataset.name) and dataset.x.dtype == torch.int64
+    return has_own_tokens or (dataset.kind == "tokens" and not dataset.has_answers)
 
 
 def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
@@ -140,6 +155,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "seed_loading": data.seed_loading,
         "has_regression_loss": has_regression_loss(experiment),
         "trains_gan": trains_gan(experiment),
+        "may_feed_transformers": may_feed_transformers(experiment),
         "day": str(reading_day_for(experiment)),
     }
     rules = rule_for_inputs(experiment), rule_for_targets(experiment)
@@ -155,5 +171,6 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     key = json.dumps(settings)
     key_without_module = key if input_trial is None else key + input_trial.cache_key
     model = experiment.model
-    key_with_module = key_without_module + json.dumps([model.name, model.params, model.weights])
+    of_model = [model.name, model.params, model.weights, repr(model.loss), model.ignored_target]
+    key_with_module = key_without_module + json.dumps(of_model)
     return key_without_module, key_with_module

@@ -41,8 +41,8 @@ class Predictions:
 
     Attributes:
         labels: [s], the most likely of the `classes`; for multiple labels, those with a probability above 0.5.
-            For masks, [s, ...] with the class of each pixel.
-        probabilities: [s, classes], or [s, classes, ...] for masks.
+            For masks, [s, ...] with the class of each pixel, and for tags [s, t], with "" for padding.
+        probabilities: [s, classes], or [s, classes, ...] for masks, or [s, t, classes] for tags.
         values: [s] or [s, ...], the regression outputs in the target's `unit`, or masks of class numbers.
         beside: {column: cells[s]} with the identifiers and true labels of the samples.
         remarks: Notes on the samples, one sentence each.
@@ -79,6 +79,8 @@ class Predictions:
             for place, name in enumerate(self.classes):
                 columns[_free(f"probability {name}", columns)] = self.probabilities[:, place]
             return columns
+        if self.classes and not self.values.size:  # a tag for each token
+            return {**columns, _free("prediction", columns): [" ".join(filter(None, tags)) for tags in self.labels]}
         values = self.values.reshape(len(self.values), -1)
         unit = f" ({self.unit})" if self.unit else ""
         for place in range(values.shape[1]):

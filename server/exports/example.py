@@ -14,6 +14,7 @@ from fedgen.data.intake import ArrayInputReader
 from fedgen.data.language.prompts import Prompts
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Embedded, PretrainedTokenizer, Tokens
+from fedgen.data.language.token_intake import TokenInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.server.exports.standalone import LEARNED
@@ -35,7 +36,7 @@ class ExampleProgram:
 def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> ExampleProgram:
     """Write the example for a model with this preparation. `schema` is a table's columns.json."""
     intake = preparation.intake
-    if isinstance(intake, Prompts):
+    if isinstance(intake, Prompts | TokenInputReader):
         tokens = f"x = torch.ones(1, {', '.join(map(str, preparation.shape))}, dtype=torch.int64)  # tokens\n"
         return ExampleProgram(f"import torch\n{LOAD}{tokens}print(model.predict(x))\n")
     if isinstance(intake, Tokens) and not intake.learned and isinstance(intake.built(), PretrainedTokenizer):

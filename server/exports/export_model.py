@@ -29,6 +29,7 @@ from fedgen.contracts.intake import InputReader
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.weight_copies import has_layer_from_package, is_from_package
 from fedgen.data.language.prompts import Prompts
+from fedgen.data.language.token_intake import TokenInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
@@ -36,7 +37,7 @@ from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.files.shared.outages import unavailable_as_setting_error
-from fedgen.models.hub.pretrained import text_generator
+from fedgen.models.hub.pretrained import exported_language_model
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.server.exports.example import example_of
@@ -431,13 +432,13 @@ def open_model(folder: Path, client: str | int | None = None, best: bool = False
     preparation = Preparation.read(read_object(folder / PREPARATION), str(folder / PREPARATION))
     preparation = preparation.with_wrappers(get(card, "training.experiment.training.wrappers", ()))  # of older exports
 
-    # A language model with a Hugging Face configuration is loaded by transformers, as is its tokenizer.
-    if preparation.targets.kind == "tokens" and "config.json" in card["files"]:
-        if isinstance(preparation.intake, Prompts):
-            intake = replace(preparation.intake, tokenizer="transformers", parameters={"folder": str(folder)})
-            preparation = replace(preparation, intake=intake)
-        writer = text_generator(str(folder), with_encoder=len(preparation.shape) == 2)
-        return TrainedModel(writer.eval(), preparation, data_folder(None))
+    # A model of transformers that takes texts of any length is loaded by transformers, as is its tokenizer.
+    targets, intake = preparation.targets, preparation.intake
+    if (targets.kind == "tokens" or targets.text_form.task) and "config.json" in card["files"]:
+        if isinstance(intake, Prompts | TokenInputReader) and intake.tokenizer:
+            intake = replace(intake, tokenizer="transformers", parameters={"folder": str(folder)})
+        saved = exported_language_model(str(folder), targets, preparation.shape)
+        return TrainedModel(saved.eval(), replace(preparation, intake=intake), data_folder(None))
 
     # Any other model needs its traced program, which an export for transformers alone lacks.
     if "transformers" in card["network"]:

@@ -20,6 +20,7 @@ from fedgen.data.hub_models import package
 from fedgen.data.language.prompts import Prompts
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Tokens
+from fedgen.data.language.token_intake import TokenInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
@@ -34,6 +35,7 @@ from fedgen.parameters import Tensors
 
 TASKS = {
     "ForSequenceClassification": ("text-classification", '"a text", truncation=True'),
+    "ForTokenClassification": ("token-classification", '"a text"'),
     "ForImageClassification": ("image-classification", '"image.png"'),
     "ForCausalLM": ("text-generation", '"a text"'),
     "LMHeadModel": ("text-generation", '"a text"'),
@@ -157,7 +159,7 @@ def read_files(folder: str) -> dict[str, bytes]:
 def _save_tokenizer(home: str, preparation: Preparation, folder: str) -> None:
     """Save the tokenizer of the data; that of a classifier truncates, pads and ends texts as in training."""
     intake = preparation.intake
-    if isinstance(intake, Tokens):
+    if isinstance(intake, Tokens | TokenInputReader) and intake.tokenizer:
         used = build_component("tokenizer", "data.dataset.tokenizer", intake.tokenizer, intake.parameters)
         home = used.home if isinstance(used, SavedTokenizer) else home
     try:

@@ -134,9 +134,12 @@ class ExportedModel:
         if targets["kind"] == "masks":
             return [{"prediction": each.argmax(0).tolist(), "probabilities": each.tolist()} for each in probabilities]
         chances = probabilities.tolist()
+        names = targets["names"]
+        if targets.get("text_form", {}).get("task") == "tags":
+            tags = [[names[tag] for tag in row] for row in probabilities.argmax(-1).tolist()]
+            return [{"prediction": row, "probabilities": each} for row, each in zip(tags, chances, strict=True)]
         if targets["kind"] == "tokens":
             return [{"probabilities": row} for row in chances]
-        names = targets["names"]
         prefix = "" if names == [*map(str, range(len(names)))] else "output "
         names = [*names, *(f"{prefix}{number}" for number in range(len(names), probabilities.shape[1]))]
         by_name = [dict(zip(names, row, strict=True)) for row in chances]

@@ -122,7 +122,9 @@ def verify_pretrained(folder: Path, module: Pretrained, preparation: Preparation
         inputs = dict(tokenizer(texts, second, padding=True, truncation=True, return_tensors="pt"))
     else:  # the data were token numbers
         x = x.fill_(int(module.padding == 0))
-        inputs = {"input_ids": x}
+        inputs = {"input_ids": x[:, 0]} if x.dim() == 3 else {"input_ids": x}
+        if x.dim() == 3 and module.token_types:
+            inputs["token_type_ids"] = x[:, 1].zero_()
     seed_rng(0)
     found = module.ordered(model.eval()(**inputs).logits)
     compare("the outputs of transformers", found, _call_seeded(module.eval(), x))

@@ -8,8 +8,8 @@ from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.token_format import TokenFormat
-from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Tokens, padding_mask
+from fedgen.data.language.token_intake import TokenInputReader
 
 INSPECTED = 1000
 """The number of test samples from which the form is inferred."""
@@ -17,14 +17,17 @@ INSPECTED = 1000
 
 def infer_token_format(dataset: Dataset, padding: int | None, folder: Path) -> TokenFormat:
     """Infer the form from the test samples. `padding` is the token that the experiment declares, if any."""
-    is_pair = isinstance(dataset.intake, TokenPairs)
+    is_pair = dataset.test_x.dim() == 3
     x = dataset.test_x[:INSPECTED, 0] if is_pair else dataset.test_x[:INSPECTED]
-    intake = dataset.intake if isinstance(dataset.intake, Tokens) else None
-    padding = intake.padding if intake else _likely_padding(x) if padding is None else padding
+    intake = dataset.intake if isinstance(dataset.intake, Tokens | TokenInputReader) else None
+    known = (intake.padding if intake else None, dataset.text_form.padding, padding)
+    padding = next((token for token in known if token is not None), _likely_padding(x))
     last = x.gather(1, (lengths_of(x, padding) - 1).clamp_min(0)[:, None])
     opening, closing = (int(len(x) > 1 and len(tokens.unique()) == 1) for tokens in (x[:, 0], last))
     always_padded = padding is not None and bool((x[:, -1] == padding).all())
-    return TokenFormat(padding, opening, closing, always_padded, intake, folder, is_pair)
+    return TokenFormat(
+        padding, opening, closing, always_padded, intake if intake and intake.tokenizer else None, folder, is_pair
+    )
 
 
 def lengths_of(x: Tensor, padding: int | None) -> Tensor:

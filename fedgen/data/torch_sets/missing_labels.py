@@ -93,7 +93,7 @@ class UnlabelledSamples:
                 where, is_labelled = f"data.dataset {self.name!r}, split {role!r}", np.concatenate(masks[role])
                 check_labelled(where, is_labelled)
                 warnings += warn_of_missing_labels(where, is_labelled)
-                labelled[role] = Split(tuple(map(_select, split.sets, masks[role])), split.clients)
+                labelled[role] = Split(tuple(map(select_samples, split.sets, masks[role])), split.clients)
         of_training = np.concatenate([*masks["train"], *masks["validation"]])
         return replace(splits, **labelled, remarks=(*splits.remarks, *warnings), is_labelled=of_training)
 
@@ -163,7 +163,7 @@ def _find_labelled(data: Any) -> Array:
     return is_labelled
 
 
-def _select(data: Any, is_kept: Array) -> Any:
+def select_samples(data: Any, is_kept: Array) -> Any:
     if is_kept.all():
         return data
     rows = np.flatnonzero(is_kept).tolist()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
 from torch import Tensor
 
+from fedgen.contracts.targets import TargetKind
+from fedgen.contracts.text_model import TextModel
 from fedgen.lazy_samples import ByteForm
 
 
@@ -25,6 +28,23 @@ class Numbering:
     ignore_index: int | None = None
     renumbers: bool = False
     remarks: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class RecordUse:
+    """What an experiment does with the records of a tokenizer.
+
+    Attributes:
+        describe_model: Returns the model, or None if it is not one of transformers. It may have to load it.
+        loss_types: The kinds of targets that the loss supports.
+        has_default_loss: Whether the loss is that of transformers, which takes no labels but the next tokens.
+        ignored_label: The label that the loss leaves out, if the settings name one.
+    """
+
+    describe_model: Callable[[], TextModel | None]
+    loss_types: Collection[TargetKind]
+    has_default_loss: bool
+    ignored_label: int | None
 
 
 class Receiver(Protocol):

@@ -34,9 +34,9 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
                 f"called {' or '.join(TARGETS)}, and others with the sample; for other records, {COMPUTE_LOSS_ADVICE}"
             )
         x = columns[0] if len(columns) == 1 else columns
-        return x, _target_of(name, record[target]), record.get("client")
+        return x, target_of(name, record[target]), record.get("client")
     if isinstance(record, tuple | list) and len(record) == 2:
-        return record[0], _target_of(name, record[1]), None
+        return record[0], target_of(name, record[1]), None
     count = f" of {len(record)} values" if isinstance(record, tuple | list) else ""
     raise SettingError(
         f"data.dataset {name!r} gives {type(record).__name__}{count}; expected samples (x, y), or records; for other "
@@ -44,7 +44,7 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
     )
 
 
-def _target_of(name: str, y: object) -> Array:
+def target_of(name: str, y: object) -> Array:
     if not isinstance(y, Mapping):
         with suppress(ValueError):
             return np.asarray(y)

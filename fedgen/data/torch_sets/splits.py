@@ -151,7 +151,7 @@ def all_samples(name: str, data: Any) -> list[Any]:
 
 def read_examples(split: Split, count: int) -> list[Any]:
     """Read up to `count` evenly spaced samples, or the first ones of a stream, without changing what is read later."""
-    data = split.sets[0] if len(split.sets) == 1 else ConcatDataset(split.sets)
+    data: Any = split.sets[0] if len(split.sets) == 1 else ConcatDataset(split.sets)
     with RandomStates(data).borrow():
         if is_indexed(data):
             return [data[place] for place in np.linspace(0, len(data) - 1, min(count, len(data)), dtype=int).tolist()]

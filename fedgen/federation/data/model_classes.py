@@ -22,6 +22,7 @@ from fedgen.data.archive import weights_file
 from fedgen.data.hub_models import HubSnapshot, settings_in
 from fedgen.federation.defaults.model_objects import load_custom_module
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_module
+from fedgen.files.keys import get
 from fedgen.models.hub.pretrained import from_folder, have_names
 from fedgen.settings.experiment import Experiment
 
@@ -29,7 +30,8 @@ from fedgen.settings.experiment import Experiment
 def match_classes_to_model(experiment: Experiment, dataset: Dataset, input_trial: InputTrial | None) -> Dataset:
     """Return the data set with a class for each output of the model, if it has a `ClassLabel`."""
     has_own_values = dataset.given_labels is not None and dataset.given_labels.values
-    if not dataset.label_names or dataset.kind != "classes" or has_own_values:
+    has_classes = dataset.kind == "classes" or dataset.targets.are_tags
+    if not dataset.label_names or not has_classes or has_own_values:
         return dataset
     declared, of_weights = dataset.label_names, _classes_of_weights(experiment.model.weights)
     head = of_weights or _names_of_outputs(experiment)
@@ -58,7 +60,8 @@ def _classes_of_weights(weights: str | None) -> Sequence[str]:
     if adapter := read_adapter(weights):
         return adapter.classes
     targets = settings_in(str(weights_file(weights).parent), "preparation.json").get("targets", {})
-    return tuple(targets["names"]) if targets.get("kind") == "classes" else ()
+    has_classes = targets.get("kind") == "classes" or get(targets, "text_form.task") == "tags"
+    return tuple(targets["names"]) if has_classes else ()
 
 
 def _names_of_outputs(experiment: Experiment) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
 from fedgen import registry
@@ -21,15 +22,20 @@ from fedgen.data.embedded.encoded import encode_dataset
 from fedgen.data.embedded.encoder_device import encoding_for
 from fedgen.data.start_run import starting_from
 from fedgen.data.targets import describe_outputs, resolve_kind
+from fedgen.data.torch_sets.receiver import RecordUse
 from fedgen.errors import SettingError
 from fedgen.federation.custom_training import load_function
 from fedgen.federation.data.model_classes import match_classes_to_model
+from fedgen.federation.data.text_model import describe_text_model
+from fedgen.federation.data.token_heads import with_token_head
+from fedgen.federation.measures import find_ignored_token, find_measure
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
 from fedgen.files.reading_day import reading_on
 from fedgen.lazy_samples import is_random
+from fedgen.settings.choice import may_be_transformers
 from fedgen.settings.experiment import Experiment, reading_day_for
 from fedgen.settings.label_kinds import WITH_KIND, advise_on_kind
 
@@ -53,8 +59,29 @@ def trains_gan(experiment: Experiment) -> bool:
     return experiment.model.name == "gan"
 
 
+def may_feed_transformers(experiment: Experiment) -> bool:
+    """Return whether fedgen may pass the samples, as it reads them, to a model of transformers."""
+    is_direct = experiment.training.compute_loss is None and not experiment.data.is_encoded
+    return is_direct and may_be_transformers(experiment.model)
+
+
+def _record_use(experiment: Experiment) -> RecordUse:
+    section = experiment.model
+    return RecordUse(
+        describe_model=cache(partial(describe_text_model, section)),
+        loss_types=target_types_of_measures(experiment)[0],
+        has_default_loss=section.loss_name == "token_mean_cross_entropy",
+        ignored_label=find_ignored_token(section, find_measure("loss", section.loss)),
+    )
+
+
 def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> Dataset:
     """Read the data set. The caller can then see from `input_trial` whether the result depends on the module."""
+    return read_for(experiment, input_trial, _record_use(experiment) if may_feed_transformers(experiment) else None)
+
+
+def read_for(experiment: Experiment, input_trial: InputTrial | None, record_use: RecordUse | None) -> Dataset:
+    """Read the data set. Without `record_use`, tokens and their targets are read as for a custom module."""
     source = build_source(experiment)
     name = experiment.data.dataset.name
     folder = data_folder(experiment.runtime.data_dir)
@@ -66,7 +93,7 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
             reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
             starting_from(experiment.model.weights),  # whose categories a table keeps
         ):
-            dataset = _call_reader(experiment, source, folder, label, input_trial)
+            dataset = _call_reader(experiment, source, folder, label, input_trial, record_use)
     except SettingError:
         raise
     except Exception as error:
@@ -81,6 +108,8 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
     # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
     types_of_loss, *types_of_metrics = target_types_of_measures(experiment)
     dataset = resolve_kind(dataset, types_of_loss, *types_of_metrics)
+    if record_use:
+        dataset = with_token_head(experiment.model, dataset, record_use.describe_model, record_use.ignored_label)
     dataset = match_classes_to_model(experiment, dataset, input_trial)
     has_derived_kind = experiment.data.dataset.params.get("kind") == "auto" and name in WITH_KIND
     if has_derived_kind and dataset.kind == "numbers" and dataset.y.equal(dataset.y.round()):
@@ -98,10 +127,13 @@ def _call_reader(
     folder: Path,
     label: Callable[..., object] | None,
     input_trial: InputTrial | None,
+    record_use: RecordUse | None,
 ) -> Dataset:
     """Load the samples in the form that suits a custom loss, a custom module, a GAN or another model."""
     if experiment.training.compute_loss is not None and source.has_custom_samples:
         return source.load_custom(folder, label)
+    if record_use and source.has_custom_samples:
+        return source.load_for_transformers(folder, input_trial, record_use)
     partition_column = str(experiment.data.partition.params.get("by", ""))
     if input_trial:
         return source.load_own(folder, partition_column, input_trial)

@@ -76,7 +76,7 @@ def prepare_module(use: ModelUse, module: Any) -> nn.Module:
 
 def _wrap(use: ModelUse, model: Any) -> Pretrained | None:
     config = model.config
-    if use.targets.kind == "tokens" and hasattr(model, "generate"):
+    if use.targets.kind == "tokens" and model.can_generate():
         return _wrap_language_model(use, model)
     if use.has_custom_loss or has_custom_forward(model):
         return None
@@ -88,7 +88,7 @@ def _wrap(use: ModelUse, model: Any) -> Pretrained | None:
     tokenizer = _load_tokenizer(use, model)
     padding = filler(config.get_text_config() if tokenizer is None else tokenizer)
     token_types = tokenizer is not None and "token_type_ids" in tokenizer.model_input_names
-    return Outputs(model, config.name_or_path, padding, (), order, token_types)
+    return Outputs(model, config.name_or_path, padding, (), order, token_types, use.targets.text_form.padding)
 
 
 def _wrap_language_model(use: ModelUse, model: Any) -> LanguageModel | None:
@@ -102,7 +102,9 @@ def _wrap_language_model(use: ModelUse, model: Any) -> LanguageModel | None:
             f"model.name {use.section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
             "such as LoRA, or compute the loss in training.compute_loss"
         )
-    return LanguageModel(model, model.config.name_or_path, padding=filler(model.config.get_text_config()))
+    padding = use.targets.text_form.padding
+    padding = filler(model.config.get_text_config()) if padding is None else padding
+    return LanguageModel(model, model.config.name_or_path, padding=padding)
 
 
 def _load_tokenizer(use: ModelUse, model: Any) -> Any:

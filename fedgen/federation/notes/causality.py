@@ -11,20 +11,17 @@ from torch import Tensor
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.targets import IGNORED
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.data.hub_models import package
 from fedgen.errors import SettingError
+from fedgen.federation.data.token_heads import SAMPLES, predicts_next_token
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
+from fedgen.models.hub.pretrained import is_masked_language_model
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
-
-SAMPLES = 64
-"""The number of samples from which the task is recognised."""
 
 TOKENS = 8
 """The number of tokens in a pretrained model's trial."""
@@ -38,7 +35,7 @@ REMEDY = 'choose a causal language model, such as "distilbert/distilgpt2"'
 @without_compilation()
 def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None:
     """Raise SettingError if the targets are the next tokens, and an output depends on a later input."""
-    if not _predicts_next_token(dataset):
+    if not predicts_next_token(dataset):
         return
     subject = f"model.name {experiment.model.name!r}"
     module = model.skeleton
@@ -61,10 +58,7 @@ def _check_architecture(subject: str, module: LanguageModel) -> None:
             f"{subject} is an encoder-decoder model, and needs a prompt for its encoder; use the data set chat, or "
             f"{REMEDY}"
         )
-    config = module.model.config
-    is_masked = type(config) in package("transformers").MODEL_FOR_MASKED_LM_MAPPING
-    is_configured_as_causal = getattr(config, "is_decoder", False) or getattr(config, "causal", False)
-    if is_masked and not is_configured_as_causal:
+    if is_masked_language_model(module.model.config):
         raise SettingError(
             f"{subject} is a masked language model, which reads the next token instead of predicting it; {REMEDY}"
         )
@@ -72,20 +66,6 @@ def _check_architecture(subject: str, module: LanguageModel) -> None:
 
 def _is_bidirectional(module: LanguageModel) -> bool:
     return any(getattr(module.model.config, key, None) in values for key, values in BIDIRECTIONAL.items())
-
-
-def _predicts_next_token(dataset: Dataset) -> bool:
-    """Return whether each target is the next input. If it is a tag instead, the model may read the whole text."""
-    if dataset.kind != "tokens" or dataset.x.is_floating_point() or dataset.x.shape != dataset.y.shape:
-        return False
-    next_inputs = dataset.x[:SAMPLES][:, 1:]
-    targets = dataset.y[:SAMPLES, :-1]
-    is_scored = targets != IGNORED
-    # The last target of a padded sample is not among its inputs.
-    is_comparable = is_scored & (dataset.y[:SAMPLES, 1:] != IGNORED)
-    is_next_input = (next_inputs == targets)[is_comparable]
-    are_targets_shifted_inputs = len(is_next_input) > 0 and bool(is_next_input.all())
-    return dataset.has_answers or are_targets_shifted_inputs
 
 
 @skipped_when_debugging(False)

@@ -27,7 +27,7 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.data.targets import as_given
 from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
+from fedgen.federation.measures import find_ignored_token
 from fedgen.federation.trials.output_trial import find_form
 from fedgen.models.base.flat_model import PerSample
 from fedgen.models.model import Model
@@ -36,7 +36,7 @@ from fedgen.settings.sections import ModelSection
 
 def adapt_measures(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Return the model with a loss and metrics that take outputs of this form, and the targets of this data set."""
-    padding = _find_padding(section, model.loss) if dataset.kind == "tokens" else None
+    padding = find_ignored_token(section, model.loss) if dataset.kind == "tokens" else None
     loss = _wrap_measure(model.loss, _form_for_loss(section, form), dataset, padding)
     metrics = {name: _wrap_measure(metric, form, dataset, padding) for name, metric in model.metrics.items()}
 
@@ -90,13 +90,6 @@ def _template_for_custom_loop(form: OutputForm | None, dataset: Dataset) -> Tens
     if dataset.kind == "classes" and not dataset.given_labels.values:
         return dataset.y[:0].clone()  # such as 0, 1, 2 and an ignored 255; class indices are always int64[b]
     return dataset.given_y  # such as the classes 3, 7, 9, or the integer ages of a regression
-
-
-def _find_padding(section: ModelSection, loss: PerSample) -> int | None:
-    """Return the target token that the measures leave out, if there is one."""
-    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in CROSS_ENTROPY_LOSSES:
-        return loss.ignore_index
-    return section.ignored_target if isinstance(section.ignored_target, int) else None
 
 
 def adapt_measures_later(section: ModelSection, model: Model, dataset: Dataset) -> Model:

@@ -26,8 +26,8 @@ from fedgen.settings.idle import without
 class HubModel(SavedNetwork):
     """Any model of the Hugging Face hub by its name, or a folder: name = "distilbert/distilbert-base-uncased".
 
-    For images a classifier of images; for tokens a classifier of texts, or a language model where the targets are
-    tokens, too.  A head for the same classes is kept, any other is newly initialised. For the samples of
+    For images a classifier of images; for tokens a classifier of texts, a tagger or a language model, as the targets
+    need.  A head for the same classes is kept, any other is newly initialised. For the samples of
     `training.compute_loss`, the model has the class as which it was saved.
 
     Raises SettingError where the model cannot be had, or does not fit the data.
@@ -60,7 +60,8 @@ class HubModel(SavedNetwork):
             return model_for_custom_samples(folder, self.targets, use_safetensors=True)
         if len(input_shape) == 3:
             loader = "AutoModelForImageClassification"
-            model, new, order = with_head(loader, folder, self.targets, outputs, self.keep_head, use_safetensors=True)
+            keep = bool(self.keep_head)
+            model, new, order = with_head(loader, folder, self.targets, outputs, keep, use_safetensors=True)
             return ImageOutputs(model, folder, ImageFormat.of(folder), new, order)
         named = f"model.name {self.pretrained!r}"
         if self.prompt is not None:

@@ -13,7 +13,7 @@ from fedgen.basics.json_types import Json
 from fedgen.data.adapter_files import PREFIX, Adapter
 from fedgen.errors import SettingError
 from fedgen.models.hub.pretrained import class_order, have_names, head_of
-from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.models.lora import CLASSIFIERS, LowRankUpdate, is_named, is_ordinary, is_transposed
 from fedgen.models.shifts import added_biases, shifted_layers
 from fedgen.parameters import Tensors
@@ -238,4 +238,5 @@ def _unrepresentable(what: str) -> NoReturn:
 def _task_of(module: Pretrained) -> str | None:
     if isinstance(module, LanguageModel):
         return "SEQ_2_SEQ_LM" if module.is_encoder_decoder else "CAUSAL_LM"
-    return "SEQ_CLS" if isinstance(module, Outputs) else None
+    tasks = {"SequenceClassification": "SEQ_CLS", "TokenClassification": "TOKEN_CLS"}
+    return tasks.get(type(module.model).__name__.rpartition("For")[2])

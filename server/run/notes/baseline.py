@@ -35,7 +35,14 @@ IMBALANCED = 0.7
 FEWEST = 5
 """The number of test samples outside the majority class below which no metric shows that a model has learned."""
 
-LOSSES = ("binary_cross_entropy", "brier_score", "cross_entropy", "perplexity", "token_cross_entropy")
+LOSSES = (
+    "binary_cross_entropy",
+    "brier_score",
+    "cross_entropy",
+    "perplexity",
+    "token_cross_entropy",
+    "token_mean_cross_entropy",
+)
 """The measures of predicted probabilities, for which lower is better."""
 
 LOSS_MARGIN = 0.01

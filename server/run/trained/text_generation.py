@@ -40,7 +40,7 @@ class TextGenerator:
         if isinstance(preparation.intake, Prompts):
             return cls(module, preparation.intake, preparation.shape[-1], device)
         if not isinstance(module, LanguageModel):
-            raise SettingError("the model predicts the next token, not labels of samples; `fedgen export` writes it")
+            raise SettingError("the model predicts tokens, not labels of samples; `fedgen export` writes it")
         prompts = Prompts("transformers", {"folder": module.home}, prompt="text", is_chat=False)
         return cls(module, prompts, preparation.shape[-1], device)
 
