@@ -20,14 +20,20 @@ from fedgen.registry import register
 class KRegular(RandomTopology):
     """A random graph in which every peer has the same number of neighbours; degree * N must be even."""
 
-    degree: Annotated[int, Field(ge=1, description="number of neighbours per peer")] = 4
+    degree: Annotated[int, Field(ge=1, description="neighbours per peer; by default all, if fewer")] = 4
 
     display_name = "k-regular"
 
     def estimate_edges(self, peers: int) -> int:
         return peers * min(self.degree, peers - 1) // 2
 
+    def check_new_run(self, peers: int, written: Collection[str]) -> None:
+        if "degree" in written:
+            _check_fewer("k_regular", "degree", self.degree, peers)
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
+        if 1 < peers <= self.degree == KRegular.degree:  # the default suits any number of peers
+            return nx.complete_graph(peers)
         _check_fewer("k_regular", "degree", self.degree, peers)
         if self.degree * peers % 2:
             raise SettingError(
@@ -51,7 +57,13 @@ class SmallWorld(RandomTopology):
     def estimate_edges(self, peers: int) -> int:
         return peers * min(self.degree, peers - 1) // 2
 
+    def check_new_run(self, peers: int, written: Collection[str]) -> None:
+        if "degree" in written:
+            _check_fewer("small_world", "degree", self.degree, peers)
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
+        if 1 < peers <= self.degree == SmallWorld.degree:
+            return nx.complete_graph(peers)
         _check_fewer("small_world", "degree", self.degree, peers)
         return nx.watts_strogatz_graph(peers, self.degree, self.rewire, seed=_seed(generator))
 
@@ -69,7 +81,13 @@ class ScaleFree(RandomTopology):
     def estimate_edges(self, peers: int) -> int:
         return self.attach * max(0, peers - self.attach)
 
+    def check_new_run(self, peers: int, written: Collection[str]) -> None:
+        if "attach" in written:
+            _check_fewer("scale_free", "attach", self.attach, peers)
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
+        if 1 < peers <= self.attach == ScaleFree.attach:
+            return nx.complete_graph(peers)
         _check_fewer("scale_free", "attach", self.attach, peers)
         return nx.barabasi_albert_graph(peers, self.attach, seed=_seed(generator))
 

@@ -170,7 +170,7 @@ def test_a_directed_edge_is_enough_to_receive() -> None:
             "disconnected components: .* peers .*; .*give it more",
         ),
         (5, {"name": "k_regular", "degree": 3}, "every edge has two ends"),
-        (4, {"name": "k_regular", "degree": 4}, "at most 3"),
+        (4, {"name": "k_regular", "degree": 5}, "at most 3"),
         (4, {"name": "epidemic", "fanout": 4}, "only 3 others"),
         (13, "torus", "try 4 \\* 4 = 16"),
         (4, {"name": "file", "path": "nowhere.txt"}, "no graph can be read from 'nowhere.txt'"),

@@ -131,3 +131,16 @@ def test_running_out_of_memory_is_not_called_a_bug(tmp_path, capsys, error):
     assert "memory" in shown
     assert "a bug" not in shown
     assert "Traceback" not in shown
+
+
+@pytest.mark.parametrize("peers", [2, 3, 4])
+@pytest.mark.parametrize("gossip", [{}, {"topology": "small_world"}, {"topology": "scale_free"}])
+def test_a_default_degree_suits_few_peers(peers, gossip, tiny, run_in):
+    assert run_in(tiny(data={"clients": peers}, federation=GOSSIP, gossip=gossip)).state == "completed"
+
+
+@pytest.mark.parametrize("topology", [{"degree": 4}, {"name": "small_world", "degree": 4}, {"degree": 6}])
+def test_a_written_degree_is_refused_for_few_peers(topology, tiny, run_in):
+    written = tiny(data={"clients": 8}, federation=GOSSIP, gossip={"topology": topology})
+    with pytest.raises(SettingError, match=r"degree = \d.*at most 3"):
+        run_in(written.replace(data={"clients": 4}))
