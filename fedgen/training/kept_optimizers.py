@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
 from fedgen.training.trainer import OPTIMIZER_PREFIX
@@ -55,8 +54,16 @@ class KeptOptimizers:
                 self._newest[parameter] = optimizer
 
     def slots(self) -> Tensors:
-        """Return {name in the client state: [c + 1]} after the round."""
+        """Return {name in the client state: [c + 1]} after the round.
+
+        An optimiser whose state has more than numbers and tensors, such as the history of LBFGS, starts anew instead.
+        """
         states = self._states | {self._names[parameter]: self._state_of(parameter) for parameter in self._newest}
+        states = {
+            parameter: state
+            for parameter, state in states.items()
+            if all(isinstance(value, int | float | Tensor | None) for value in state.values())
+        }
         return dict(
             _slot_of(parameter, key, value)
             for parameter, state in states.items()
@@ -81,16 +88,13 @@ def stack_slots(slots_by_client: Sequence[Tensors], before: Tensors, device: tor
     return state
 
 
-def _slot_of(parameter: str, key: str, value: object) -> tuple[str, Tensor]:
+def _slot_of(parameter: str, key: str, value: float | Tensor) -> tuple[str, Tensor]:
     if isinstance(value, int | float):
         kind, tensor = "int" if isinstance(value, int) else "float", torch.tensor(value, dtype=torch.float64)
-    elif isinstance(value, Tensor):
-        kind, tensor = "host" if value.device == HOST and not value.dim() else "device", value.detach()
+    elif value.is_sparse:  # the momentum of a sparse embedding
+        kind, tensor = "sparse", value.detach().to_dense()
     else:
-        raise FedgenError(
-            f"the state {key!r} of training.optimizer is a {type(value).__name__}, which cannot be kept; set "
-            "training.keep_optimizer = false"
-        )
+        kind, tensor = "host" if value.device == HOST and not value.dim() else "device", value.detach()
     return f"{PREFIX}{parameter}.{kind}.{_shape_text(tensor)}.{key}", torch.cat([tensor.flatten(), tensor.new_ones(1)])
 
 
@@ -98,7 +102,8 @@ def _value_of(values: Tensor, kind: str, shape: str, device: torch.device) -> Te
     if kind in ("int", "float"):
         return int(values) if kind == "int" else float(values)
     tensor = values.to(HOST if kind == "host" else device, copy=True)
-    return tensor.view([int(size) for size in shape.split("x") if size])
+    tensor = tensor.view([int(size) for size in shape.split("x") if size])
+    return tensor.to_sparse(1) if kind == "sparse" else tensor
 
 
 def _shape_text(tensor: Tensor) -> str:

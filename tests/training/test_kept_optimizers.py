@@ -109,3 +109,37 @@ def test_a_run_that_began_with_either_fault_gets_a_warning(tables, fault, run_in
         environment["corrections"].remove(name)
     (folder / "environment.json").write_text(json.dumps(environment))
     assert [fault in each for each in faults_of(folder)] == [True] * bool(fault)
+
+
+def fit_with_closure(model, loader, context):
+    optimizer = context.optimizer(model)
+    for x, y in loader:
+
+        def closure(x=x, y=y):
+            optimizer.zero_grad()
+            loss = cross_entropy(model(x), y)
+            loss.backward()
+            return loss
+
+        optimizer.step(closure)
+
+
+def test_lbfgs_starts_anew_in_every_round(run_in):
+    training = {"fit": fit_with_closure, "optimizer": {"name": torch.optim.LBFGS, "lr": 0.01, "max_iter": 3}}
+    by_default = run_in(experiment(GOSSIP, rounds=2, **training), "default")
+    assert by_default.sha256 == run_in(experiment(GOSSIP, rounds=2, keep_optimizer=False, **training), "anew").sha256
+
+
+@pytest.mark.parametrize("optimizer", [MOMENTUM, {"name": torch.optim.Adagrad, "lr": 0.05}])
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+def test_a_sparse_embedding_keeps_its_state_like_a_dense_one(optimizer, run_in):
+    tokens = torch.arange(120).view(40, 3) % 17
+    samples = torch.utils.data.TensorDataset(tokens, tokens[:, 0] % 2)
+    weights = []
+    for sparse in (False, True):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.EmbeddingBag(17, 4, sparse=sparse), torch.nn.Linear(4, 2))
+        settings = experiment(GOSSIP, fit=fit, optimizer=optimizer)
+        settings = settings.replace(data={"train": samples}, model={"name": model})
+        weights.append(run_in(settings, str(sparse)).model().state_dict())
+    torch.testing.assert_close(*weights)
