@@ -23,8 +23,9 @@ def printed(example, folder, *arguments, **variables):
 
 def test_optuna_prunes_and_finds_a_good_rate(tmp_path):
     pytest.importorskip("optuna")
-    done = forked.script(ROOT / "examples/optuna_pruning.py", tmp_path)
-    assert re.fullmatch(r"[1-4] trials pruned, test accuracy [89]\d\.\d%\n", done.stdout), done.stderr
+    for _ in range(2):  # in one folder
+        done = forked.script(ROOT / "examples/optuna_pruning.py", tmp_path)
+        assert re.fullmatch(r"[1-4] trials pruned, test accuracy [89]\d\.\d%\n", done.stdout), done.stderr
 
 
 def test_hydra_runs_each_job_in_its_own_directory(tmp_path):
