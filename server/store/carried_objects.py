@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import pickle
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.left_out_samples import SampleRemover
 from fedgen.custom.object_names import has_changed
-from fedgen.custom.objects import HeldObject, PickledObject, references_in
+from fedgen.custom.objects import HeldObject, PickledObject, absent, references_in
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
+from fedgen.files.keys import drop, get, paths
 from fedgen.server.store.own_sources import named_parts
-from fedgen.server.store.pickled_objects import dumps
+from fedgen.server.store.pickled_objects import Reducer, dumps
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.result import Result
@@ -40,28 +42,52 @@ def state_with_objects(experiment: Experiment, state: dict[str, Any]) -> dict[st
 
 
 def state_of_result(result: Result) -> dict[str, Any]:
-    """Return the attributes that pickle stores, with the objects and the script's definitions that the run names."""
-    state = vars(result) | {"objects": _picklable_records(result.objects)}
+    """Return the attributes that pickle stores, with the code that the run's model needs, and without samples."""
+    state = vars(result) | {"objects": ()}
     with suppress(FedgenError):  # the folder is gone
-        state["_definitions"] = _definitions_in(StoredRun(result.folder).config)
+        run = StoredRun(result.folder)
+        needed = _without_data(run.config)
+        references = {reference for _, reference in references_in(needed)}
+        remover = SampleRemover(_sample_counts(run))
+        held = (each for each in result.objects if each and references & {each.reference, *each.aliases})
+        state["objects"] = _picklable_records(held, remover)
+        others = _script_names(run.config) - _script_names(needed)
+        state["_definitions"] = [*_definitions_in(needed, remover), *map(_AbsentDefinition, sorted(others))]
     return state
 
 
-def _picklable_records(records: Iterable[HeldObject]) -> tuple[PickledObject, ...]:
+def _without_data(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings without the data set, and without the loops, which often refer to samples."""
+    dataset = paths(get(tables, "data.dataset", {}))
+    readers = [value for key, value in dataset if {"tokenizer", "encoder"} & {*key.split(".")}]
+    for key in ("data.dataset", "training.evaluate", "training.fit"):
+        tables = drop(tables, key)
+    return {**tables, "readers": readers}
+
+
+def _sample_counts(run: StoredRun) -> set[int]:
+    """Return the number of samples of each split, and of each union of them."""
+    counts = {0}
+    for split in ("training", "validation", "test"):
+        counts |= {count + get(run.environment, f"data.{split}", 0) for count in counts}
+    return counts - {0}
+
+
+def _picklable_records(records: Iterable[HeldObject], reduce: Reducer | None = None) -> tuple[PickledObject, ...]:
     """Pickle the objects of a result. One that cannot be pickled is left out, as few uses of a result need it."""
     pickled = []
     for held in filter(None, records):
         with suppress_unless_bug():
-            pickled.append(_pickled_record(held))
+            pickled.append(_pickled_record(held, reduce=reduce))
     return tuple(pickled)
 
 
-def _pickled_record(held: HeldObject, contents: bytes = b"") -> PickledObject:
-    if isinstance(held, PickledObject):
+def _pickled_record(held: HeldObject, contents: bytes = b"", reduce: Reducer | None = None) -> PickledObject:
+    if isinstance(held, PickledObject) and reduce is None:
         return held
-    contents = contents or dumps(held.value)
+    contents = contents or dumps(held.value, reduce=reduce)
     aliases = {
-        name: _pickled_record(alias, contents if alias.value is held.value else b"")
+        name: _pickled_record(alias, contents if alias.value is held.value else b"", reduce)
         for name, alias in held.aliases.items()
     }
     fields = {name: getattr(held, name) for name in ("reference", "modules", "earlier_reference")}
@@ -69,9 +95,13 @@ def _pickled_record(held: HeldObject, contents: bytes = b"") -> PickledObject:
     return PickledObject(contents, fields | {"aliases": aliases, "may_change": has_changed(held)})
 
 
-def _definitions_in(tables: object) -> list[_ScriptDefinition]:
-    names = {name for module, name in named_parts(tables) if module == "__main__"}
-    return [_ScriptDefinition(name) for name in sorted(names) if hasattr(sys.modules["__main__"], name)]
+def _script_names(tables: object) -> set[str]:
+    return {name for module, name in named_parts(tables) if module == "__main__"}
+
+
+def _definitions_in(tables: object, reduce: Reducer | None = None) -> list[_ScriptDefinition]:
+    names = sorted(_script_names(tables))
+    return [_ScriptDefinition(name, reduce) for name in names if hasattr(sys.modules["__main__"], name)]
 
 
 @dataclass(frozen=True)
@@ -79,19 +109,35 @@ class _ScriptDefinition:
     """A class or function of `__main__`. Unpickling defines it in a process that has not run the script."""
 
     name: str
+    reduce: Reducer | None
 
     def __reduce__(self) -> tuple[object, ...]:
         with suppress_unless_bug():  # the receiver may have its own, and otherwise names it in an error
-            return _define, (self.name, dumps(getattr(sys.modules["__main__"], self.name)))
+            return _define, (
+                self.name,
+                dumps(getattr(sys.modules["__main__"], self.name), reduce=self.reduce),
+                not self.reduce,
+            )
         return type(None), ()
 
 
-_RECEIVED_NAMES: set[str] = set()
-"""The names that `_define` has set, and sets again, as a worker may outlive an edit in a notebook."""
+@dataclass(frozen=True)
+class _AbsentDefinition:
+    """A name of `__main__` that a result leaves out. It gets a stand-in, so that the settings can be read."""
+
+    name: str
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _define, (self.name, b"", False)
 
 
-def _define(name: str, contents: bytes) -> None:
+_RECEIVED_NAMES: dict[str, bool] = {}
+"""{name: whether it is whole} of what `_define` has set, and sets again, as a worker may outlive an edit."""
+
+
+def _define(name: str, contents: bytes, is_whole: bool = True) -> None:
+    """Define a name in `__main__`. A definition without its samples does not replace a whole one."""
     script = vars(sys.modules["__main__"])
-    if name not in script or name in _RECEIVED_NAMES:
-        script[name] = pickle.loads(contents)
-        _RECEIVED_NAMES.add(name)
+    if name not in script or (name in _RECEIVED_NAMES and (is_whole or not _RECEIVED_NAMES[name])):
+        script[name] = pickle.loads(contents) if contents else absent(f"__main__:{name}")
+        _RECEIVED_NAMES[name] = is_whole

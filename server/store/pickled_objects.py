@@ -6,7 +6,7 @@ import io
 import os
 import pickle
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, TextIO
@@ -20,6 +20,8 @@ from fedgen.settings.experiment import Experiment
 
 LARGE_TENSOR_BYTES = 1 << 20
 """The size from which a tensor's values are written straight into the pickle."""
+
+Reducer = Callable[[Any], tuple[object, ...] | None]
 
 
 def pickle_objects(
@@ -130,10 +132,13 @@ class _PickleParts:
         self.size_bytes += memoryview(part).nbytes
 
 
-def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False) -> bytes:
+def dumps(
+    value: object, most_bytes: int = sys.maxsize, is_remote: bool = False, reduce: Reducer | None = None
+) -> bytes:
     """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`.
 
     If that process `is_remote`, it may lack the cache files of a `datasets.Dataset`, and also gets its rows.
+    `reduce` may pickle an object in another way, and returns None for the others.
     """
     import numpy as np
     import torch
@@ -141,6 +146,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize, is_remote: bool = False)
 
     class Pickler(CloudPickler):
         def reducer_override(self, each: Any) -> Any:
+            if reduce and (reduced := reduce(each)):
+                return reduced
             is_dense = type(each) is np.ndarray or (isinstance(each, torch.Tensor) and each.layout == torch.strided)
             if file.size_bytes > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
                 raise TooLarge

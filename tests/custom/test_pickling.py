@@ -69,6 +69,33 @@ def test_another_process_runs_an_experiment_and_loads_a_model(with_objects, run_
     assert done.stdout.strip() == str(result.model().bias.tolist()), done.stderr
 
 
+SCRIPT = """
+import torch
+X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
+def load(): return torch.utils.data.TensorDataset(X, torch.arange(60) % 4)
+def build(): return torch.nn.Sequential(torch.nn.Linear(X.shape[1], 60), torch.nn.Linear(60, 4))
+def evaluate(model, loader, context): return {"mean": float(model(X).mean())}
+"""
+
+
+@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.extra)])
+def test_a_result_holds_no_samples(is_named, tiny, run_in, tmp_path, monkeypatch):
+    script = {"__name__": "__main__"}
+    exec(SCRIPT, script)
+    for name in ("load", "build", "evaluate") if is_named else ():
+        monkeypatch.setattr(sys.modules["__main__"], name, script[name], raising=False)
+    data = {"dataset": script["load"]} if is_named else {"train": script["load"]()}
+    model = {"name": script["build"] if is_named else script["build"]()}
+    result = run_in(tiny(data={**data, "clients": 4}, model=model, training={"evaluate": script["evaluate"]}))
+    (tmp_path / "result.pkl").write_bytes(contents := pickle.dumps(result))
+    assert not any(row.numpy().tobytes() in contents for row in script["X"])
+    code = (
+        "import pathlib, pickle; print(pickle.loads(pathlib.Path('result.pkl').read_bytes()).model()[0].bias.tolist())"
+    )
+    done = forked.python(code, tmp_path)
+    assert done.stdout.strip() == str(result.model()[0].bias.tolist()), done.stderr
+
+
 def test_an_object_that_cannot_be_pickled_is_named_but_loses_no_result(tiny, run_in):
     lock = Lock()
     experiment = tiny(training={"schedule": lambda round: 1.0 + lock.locked()})

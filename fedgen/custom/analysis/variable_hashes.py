@@ -27,6 +27,7 @@ from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.option_fields import fields_read
 from fedgen.custom.analysis.tokenizer_state import is_tokenizer
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.left_out_samples import LeftOutSamples
 from fedgen.custom.origin import is_user_code
 
 RESOURCES = ("_thread.lock", "_thread.RLock", "_csv.writer")
@@ -162,6 +163,8 @@ class VariableReader(Hasher):
 
     def _hash_variable(self, name: str) -> str:
         self._current_variable = name
+        if isinstance(self._work_list[name], LeftOutSamples):
+            return ""
         try:
             return self.digest(self._work_list[name]).hex()[:12]
         except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep

@@ -348,6 +348,7 @@ def changes_of_model(identity: CodeIdentity, experiment: Experiment, folder: Pat
     now = CurrentCode().variables(names, folder, like=identity)
     # An object is found by its hash, unless the user passes a module in its place.
     compared = {name for name in now.variables.keys() & identity.variables.keys() if not name.startswith("object.")}
+    compared -= {name for name in compared if not now.variables[name]}  # such as the samples that a pickle left out
     before, after = (
         replace(each, variables={name: each.variables[name] for name in compared}) for each in (identity, now)
     )
