@@ -35,9 +35,13 @@ def add_audit(add: Add) -> None:
 
 def _audit(parsed: argparse.Namespace) -> int:
     from fedgen import audit
+    from fedgen.server.formatting import printable
 
     findings = audit(parsed.folder, parsed.column, parsed.out)
     print(f"{findings.verdict}. What was tried, and what it does not prove: {findings.page}")
+    if findings.export_verdict is not None:
+        for verdict in (findings.verdicts[0], findings.export_verdict):
+            print(printable(f"{verdict.about}: {verdict.said}{f' {verdict.advice}' * (verdict.safe is False)}"))
     if findings.planted is not None:
         amount = "less than" if findings.broken else "what"
         limit = f"A planted record can show an epsilon of up to {findings.planted.visible:.1f}"

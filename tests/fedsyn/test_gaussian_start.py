@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, replace
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -24,6 +25,7 @@ from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
 from fedgen.judging.judge import SampleEvaluator
+from fedgen.plugins.tables.audit.findings import AttackFinding
 from fedgen.server.cli import main
 from fedgen.server.samples import standalone
 from fedgen.server.samples.trained import generators_of_run
@@ -206,7 +208,23 @@ def test_every_command_that_describes_a_release_states_the_membership_audit(gan,
     assert run.membership.summary in (result.folder / "exhibits.jsonl").read_text().replace("\\u00b1", "±")
     assert main(["export", str(result.folder), "--out", str(tmp_path / "export")]) == 0
     assert run.membership.summary in capsys.readouterr().out
-    assert any(run.membership.summary in remark for remark in fedgen.audit(result.folder).remarks)
+    assert main(["audit", str(result.folder)]) == 0
+    headline, of_samples, of_export = capsys.readouterr().out.splitlines()
+    assert "the export identifies training samples" in headline
+    assert of_samples.startswith("If you share only the samples: ")
+    assert of_export.startswith(f"If you share the export: {run.membership.summary}")
+    assert "If you share the export" in (result.folder / "audit.html").read_text()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("networks", ["gaussian_residual", "mlp"])
+def test_an_audit_advises_only_what_the_generator_accepts(networks, gan, run_in, monkeypatch):
+    leak = AttackFinding("membership", "samples", "being in the data", 0.9, 0.01, None, 0.5, leak=True)
+    monkeypatch.setattr(import_module("fedgen.plugins.tables.audit.audit"), "_membership_by_distance", lambda *_: leak)
+    found = fedgen.audit(run_in(gan(rounds=1, model={"networks": networks})).folder)
+    assert (found.verdicts[0].safe, found.export_verdict.safe) == (False, False)
+    advice = found.verdicts[0].advice
+    assert ("privacy.epsilon" in advice, "blur" in advice) == (networks == "mlp", networks != "mlp")
 
 
 def test_clients_train_with_the_pooled_statistics(gan):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from math import inf
 from os import PathLike
@@ -14,8 +16,9 @@ import torch
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
+from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
-from fedgen.files.shared.outages import unavailable_as_setting_error
+from fedgen.files.shared.outages import is_file, read_utf8, unavailable_as_setting_error
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.parameters import Array
@@ -31,7 +34,7 @@ from fedgen.plugins.tables.synthetic.counts import Budget, Counting
 from fedgen.plugins.tables.synthetic.drawn_schema import grids_of
 from fedgen.plugins.tables.synthetic.fit import FitSettings
 from fedgen.plugins.tables.synthetic.row_sampler import RowGenerator
-from fedgen.server.run.loop_choice import loop_of
+from fedgen.server.run.loop_choice import check_federation, loop_of
 from fedgen.server.run.trained.trained_model import trains_generator
 from fedgen.server.run.trained.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported
@@ -43,9 +46,10 @@ from fedgen.server.samples.trained import (
     newest_state,
 )
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.file_names import AUDIT, AUDIT_PAGE
+from fedgen.server.store.file_names import AUDIT, AUDIT_PAGE, EXPERIMENT
 from fedgen.server.store.privacy_guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.settings.experiment import Experiment, with_values
 
 
 @unavailable_as_setting_error()
@@ -115,7 +119,10 @@ def audit(run: str | PathLike[str], columns: Sequence[str] = (), out: str | Path
         remarks=(*([few_others_remark] if len(groups.others) < FEW else []), *attacks.remarks, *unmeasured),
         page=target / AUDIT_PAGE,
         duplicates=groups.duplicates,
+        statistics=None if run_generators is None else run_generators.membership,
     )
+    if audited.verdicts[0].safe is False:
+        audited = replace(audited, remedy=_remedy(folder, federation.experiment, audited))
 
     with writing(target):
         target.mkdir(parents=True, exist_ok=True)
@@ -124,15 +131,30 @@ def audit(run: str | PathLike[str], columns: Sequence[str] = (), out: str | Path
     return audited
 
 
+def _remedy(folder: Path, experiment: Experiment, audited: Audit) -> str:
+    """Advise the first way of adding noise that a new run of this experiment accepts."""
+    advice = "Noise hides individuals: run again with a smaller epsilon, such as"
+    if "epsilon" in experiment.training.method.params:
+        return f"{advice} training.method.epsilon = 1."
+    # The run has resolved these two settings, and with noise their defaults are others.
+    written = tomllib.loads(read_utf8(folder / EXPERIMENT)) if is_file(folder / EXPERIMENT) else {}
+    weights, engine = get(written, "aggregation.weights"), get(written, "training.engine", "auto")
+    experiment = with_values(experiment, aggregation={"weights": weights}, training={"engine": engine})
+    for unit in dict.fromkeys([experiment.privacy.unit, "sample", "participant"]):
+        with suppress(SettingError):
+            check_federation(with_values(experiment, privacy={"epsilon": 1.0, "unit": unit}), begins=True)
+            other_unit = "" if unit == experiment.privacy.unit else f' and privacy.unit = "{unit}"'
+            return f"{advice} privacy.epsilon = 1{other_unit}."
+    blur = "a higher model.networks.blur, " if audited.statistics else ""
+    return f"This experiment cannot have differential privacy as it is. Try {blur}fewer rounds or more samples."
+
+
 def _attack_generators(run: RunGenerators, groups: Groups, columns: Sequence[str]) -> Attacked:
     """Attack a run that has trained a generator."""
     if isinstance(run.generators, RowGenerator):
         attacks = attack_counts(run, run.generators, groups, columns)
     else:
         attacks = by_samples(run, groups, columns)
-    if run.membership is not None:
-        remark = f"The verdicts cover samples only; an export also has class statistics. {run.membership.summary}"
-        attacks = replace(attacks, remarks=(*attacks.remarks, remark))
     return replace(attacks, copies=copies_among(run.trained, groups))
 
 

@@ -91,7 +91,7 @@ def render(audit: Audit) -> str:
         subtitle=f"{audit.origin}: {audit.members:,} people in the data, compared with {audit.others:,} others",
         facts=[*_facts(audit)],
         verdict=audit.verdict,
-        verdicts=[(*MARKS[verdict.safe], verdict) for verdict in audit.verdicts],
+        verdicts=[(*MARKS[verdict.safe], verdict) for verdict in audit.all_verdicts],
         remarks=audit.remarks,
         risks=[risk for risk in _risks(audit) if risk.figures],
         noise=[*map(_noise_row, audit.noise)],

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.files.local_path import anchoring
-from fedgen.plugins.tables.audit.findings import AttackFinding, CanaryResult, Copies, MeasuredNoise
+from fedgen.judging.membership import MembershipAudit
+from fedgen.plugins.tables.audit.findings import GENERATOR, AttackFinding, CanaryResult, Copies, MeasuredNoise
 from fedgen.plugins.tables.audit.membership_inference import NeighbouringDatasets
 from fedgen.server.formatting import format_count, join_words, upper_first
 
@@ -99,6 +100,8 @@ class Audit:
         remarks: What was not tested, and other caveats.
         page: The path of the HTML page.
         duplicates: The fraction of the non-members that equal a member in all values.
+        statistics: The audit of the class statistics in a generator's export; None if it has none.
+        remedy: What to change against a leak, in settings that the experiment accepts.
     """
 
     run: str
@@ -114,6 +117,8 @@ class Audit:
     remarks: tuple[str, ...]
     page: Path
     duplicates: float = 0.0
+    statistics: MembershipAudit | None = None
+    remedy: str = ""
 
     def verdict_of(self, finding: AttackFinding | Copies) -> Verdict:
         """Decide whether an attack, or the search for copies, shows that nothing leaks about individuals.
@@ -141,6 +146,12 @@ class Audit:
     @property
     def verdict(self) -> str:
         """The result in one sentence."""
+        if self.statistics and self.statistics.verdict.fails:
+            return f"{self._verdict_of_release}; the export identifies training samples"
+        return self._verdict_of_release
+
+    @property
+    def _verdict_of_release(self) -> str:
         leaks = [finding.leak for finding in self.findings if finding.published]
         leaks_of_counts = [finding.leak for finding in self.findings if not finding.published]
         what = self.released.what
@@ -179,12 +190,8 @@ class Audit:
             lack = f"{upper_first(self.lack)}."
             advice = "Share nothing: there is less noise than the ledger's guarantee requires."
             return AuditVerdict(only, False, lack, advice), AuditVerdict(also, False, lack, advice)
-        published = _combine_verdicts(
-            only,
-            self._tests(published=True),
-            f"Share {_pronoun(what)} only if that is harmless. Noise hides individuals: run again with a smaller "
-            f"epsilon, such as {'training.method.epsilon = 1' if message_tests else 'privacy.epsilon = 1'}.",
-        )
+        remedy = f"Share {_pronoun(what)} only if that is harmless. {self.remedy}"
+        published = _combine_verdicts(only, self._tests(published=True), remedy)
         if not message_tests:
             statement = "What participants send in training was not attacked."
             advice = "Let nobody see it who may not see the data, unless the participants add noise themselves."
@@ -194,6 +201,30 @@ class Audit:
             '"each" and a small epsilon.'
         )
         return published, _combine_verdicts(also, message_tests, advice)
+
+    @property
+    def export_verdict(self) -> AuditVerdict | None:
+        """The verdict for sharing the export of a generator, which reveals at least its samples; None for a model."""
+        if self.released.what == "model":
+            return None
+        about, of_samples = "If you share the export", self.verdicts[0]
+        statistics = self.statistics
+        if statistics and statistics.verdict.fails:
+            return AuditVerdict(about, False, statistics.summary, "Share it only if that is harmless.")
+        if of_samples.safe is False:
+            said = f"Anyone can draw the {self.released.what} from it. {of_samples.said}"
+            return replace(of_samples, about=about, said=said)
+        if any(finding.seen == GENERATOR for finding in self.findings):
+            return replace(of_samples, about=about)
+        said = " ".join(
+            [*([statistics.summary] if statistics else []), "The weights of its network were not attacked."]
+        )
+        return AuditVerdict(about, None, said, f"It can reveal more than its {self.released.what}.")
+
+    @property
+    def all_verdicts(self) -> tuple[AuditVerdict, ...]:
+        """The `verdicts`, and then that of a generator's export."""
+        return (*self.verdicts, *filter(None, [self.export_verdict]))
 
     def _tests(self, published: bool) -> list[Verdict]:
         """Return the verdicts of the attacks on the release itself, or of those on the messages behind it."""
@@ -208,7 +239,7 @@ class Audit:
             "release": self.origin,
             "released": asdict(self.released),
             "verdict": self.verdict,
-            "verdicts": [asdict(verdict) for verdict in self.verdicts],
+            "verdicts": [asdict(verdict) for verdict in self.all_verdicts],
             "members": self.members,
             "others": self.others,
             "duplicates": self.duplicates,
