@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 from secrets import token_hex
 from uuid import uuid4
 
@@ -22,8 +23,10 @@ def require_token() -> None:
     if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() != "token":
         return
     token, source = find_token()
+    path = token_file()
+    if source == str(path) and token:
+        _make_private(path)
     if not token:
-        path = token_file()
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
         path.touch(0o600)
         path.chmod(0o600)  # an empty file may have been there
@@ -34,6 +37,15 @@ def require_token() -> None:
         "`scp -p`, and set RAY_AUTH_MODE=token there.",
         file=sys.stderr,
     )
+
+
+def _make_private(path: Path) -> None:
+    """Keep other users from reading a token file. Ray itself writes one that all can read."""
+    try:
+        if path.stat().st_mode & 0o077:
+            path.chmod(0o600)
+    except OSError as error:  # such as a secret that is mounted read-only
+        print(f"warning: other users can read {path}, which cannot be changed ({error.strerror})", file=sys.stderr)
 
 
 def main() -> None:
