@@ -1,14 +1,17 @@
 """A Ray head requires a token, and other users cannot read a site's state or cached embeddings."""
 
 import os
+import re
 
 import pytest
 import torch
 
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
+from fedgen.errors import SettingError
+from fedgen.plugins.sites.client.signing import Signer, is_signed
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.sites.client.site_file import SiteFile
-from fedgen.plugins.sites.server.sites_file import begin_site
+from fedgen.plugins.sites.server.sites_file import begin_site, begin_study
 from fedgen.server.ray_start import require_token
 
 
@@ -26,6 +29,30 @@ def test_a_head_creates_a_private_token_once_and_says_how_to_copy_it(token, caps
     assert (os.environ["RAY_AUTH_MODE"], token.stat().st_mode & 0o777, token.read_text()) == ("token", 0o600, first)
     said = capsys.readouterr().err
     assert (len(first), str(token) in said, first in said) == (64, True, False)
+
+
+def test_a_head_makes_an_existing_token_private(token):
+    token.parent.mkdir()
+    token.write_text("5f" * 32)
+    token.chmod(0o644)
+    require_token()
+    assert (token.stat().st_mode & 0o777, token.read_text()) == (0o600, "5f" * 32)
+
+
+@pytest.mark.parametrize(
+    "host", ["fl_server", "fl.example.org:443", "https://example.org", "*.example.org", "z\u00fc.ch", ""]
+)
+def test_a_host_under_which_no_signature_is_accepted_is_refused(host, tmp_path):
+    with pytest.raises(SettingError, match=re.escape(repr(host))):
+        begin_study(tmp_path / "study", ["example.org", host])
+    assert not (tmp_path / "study").exists()
+
+
+def test_sites_accept_the_signatures_under_all_other_hosts(tmp_path):
+    hosts = ["fl-server", "FL.Example.org", "10.0.0.7", "::1", "3com.example", "xn--z-eha.ch"]
+    begin_study(tmp_path, hosts)
+    signature = Signer.read(tmp_path / "server.key", tmp_path / "server.crt").sign(b"request")
+    assert all(is_signed(b"request", signature, (tmp_path / "ca.crt").read_bytes(), f"{host}:443") for host in hosts)
 
 
 @pytest.mark.parametrize("variables", [{"RAY_AUTH_MODE": "disabled"}, {"RAY_AUTH_TOKEN": "given"}])

@@ -77,6 +77,17 @@ def is_signed(content: bytes, signature: object, root: bytes, address: str) -> b
     return True
 
 
+def check_host(host: str, root: x509.Certificate) -> None:
+    """Raise SettingError for a host that `is_signed` cannot verify, although TLS may accept it."""
+    try:
+        PolicyBuilder().store(Store([root])).build_server_verifier(general_name(host))
+    except ValueError as error:
+        raise SettingError(
+            f"--host {host!r}: sites would accept no signature under this name; give an IP address, or a host name of "
+            "ASCII letters, digits, hyphens and dots, without a port"
+        ) from error
+
+
 def general_name(host: str) -> x509.DNSName | x509.IPAddress:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))

@@ -20,7 +20,7 @@ from pydantic_core import PydanticUndefined
 
 from fedgen.errors import SettingError
 from fedgen.plugins.sites.client.keys import public_key, write_keys, write_private
-from fedgen.plugins.sites.client.signing import general_name
+from fedgen.plugins.sites.client.signing import check_host, general_name
 from fedgen.plugins.sites.client.site_file import Address, AllowSection, SiteKeys, read_section
 from fedgen.server.experiment_file import pair
 from fedgen.settings.choice import Choice, Count, PartKind, Section, conflict
@@ -112,12 +112,15 @@ def write_certificates(home: Path, hosts: list[str]) -> None:
     root = _sign_certificate(
         AUTHORITY, authority, authority, [(constraints, True), (key_usage, True), (identifier, False)]
     )
+    for host in hosts:
+        check_host(host, root)
     names = x509.SubjectAlternativeName([*map(general_name, dict.fromkeys(["localhost", "127.0.0.1", *hosts]))])
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
     purpose = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
     server_certificate = _sign_certificate(
         SERVER, server, authority, [(names, False), (issuer, False), (purpose, False)]
     )
+    home.mkdir(parents=True, exist_ok=True)
     for name, key, certificate in ((AUTHORITY, authority, root), (SERVER, server, server_certificate)):
         write_private(home / f"{name}.key", key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
         (home / f"{name}.crt").write_bytes(certificate.public_bytes(Encoding.PEM))
@@ -152,7 +155,6 @@ def begin_study(folder: Path, hosts: list[str]) -> str:
     """Write the certificates and sites.toml, and return the next steps. Raises SettingError if they exist."""
     if (folder / "sites.toml").exists():
         raise SettingError(f"{folder / 'sites.toml'} exists already; name another folder")
-    folder.mkdir(parents=True, exist_ok=True)
     write_certificates(folder, hosts)
     home = folder.resolve()
     command = shlex.join(
