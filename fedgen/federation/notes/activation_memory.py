@@ -125,9 +125,8 @@ def _peak_of_step(federation: Federation, model: Model, module: nn.Module, x: Te
     The engine "vmap" on a GPU also computes convolutions as matrix products.
     """
     training = federation.experiment.training
-    uses_dp_sgd = federation.learner.trainer.noisy is not None  # which bypasses the engine, and uses vmap itself
-    uses_vmap_engine = training.engine == "vmap" and not uses_dp_sgd
-    uses_vmap = uses_vmap_engine or uses_dp_sgd
+    uses_vmap = training.engine == "vmap"
+    uses_vmap_engine = uses_vmap and federation.learner.trainer.noisy is None  # DP-SGD calls vmap itself
     convolution_mode = AsProducts() if uses_vmap_engine and training.on_gpu else nullcontext()
     attention_mode = unfused_attention() if uses_vmap else nullcontext()
     weights = [*module.parameters(), *module.buffers()]
