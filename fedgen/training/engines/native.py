@@ -14,6 +14,7 @@ from fedgen.contracts import Samples
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.lazy_samples import LazySamples
+from fedgen.machine.native.library import missing as missing
 from fedgen.machine.native.perceptron import Descent, KernelInput, Layers, Results, Total, train
 from fedgen.models.model import Model
 from fedgen.parameters import Array, Tensors
@@ -26,7 +27,10 @@ from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimi
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 
 KEPT_BYTES = 1 << 26
-"""The memory limit for the dropout masks and augmented samples of one kernel call."""
+"""The memory limit for the dropout masks and converted samples of one kernel call."""
+
+CLIENT_BYTES = 1 << 28
+"""The most of these that one client may need. `stacked` trains larger ones, as it holds only a batch at a time."""
 
 
 @register("engine", "native")
@@ -82,7 +86,9 @@ class Perceptron:
 def _suits_kernel(task: Task) -> bool:
     first = task.optimizer_steps[0]
     optimizer = first.optimizer.inner if isinstance(first.optimizer, MaskedOptimizer) else first.optimizer
-    return type(optimizer) in (Sgd, Adam) and not first.objective.term and not _why_no_perceptron(task.model)
+    if type(optimizer) not in (Sgd, Adam) or first.objective.term or _why_no_perceptron(task.model):
+        return False
+    return _count_client_bytes(task, copies_samples=True) <= CLIENT_BYTES  # however the samples are stored
 
 
 def why_unfit(model: Model, x: Tensor) -> str:
@@ -158,10 +164,16 @@ def descent_of(optimizer: Optimizer, adjustment: Adjustment) -> Descent:
 
 def _count_clients_per_call(task: Task) -> int:
     """Return the number of clients per kernel call."""
+    size = _count_client_bytes(task, task.batches.draws is not None or isinstance(task.samples.pool_x, LazySamples))
+    return max(1, KEPT_BYTES // size) if size else len(task.start)
+
+
+def _count_client_bytes(task: Task, copies_samples: bool) -> int:
+    """Return the size of one client's dropout masks and, if they are read or augmented, of its samples."""
     perceptron = perceptron_of(task.model)
-    widths = perceptron.layers.widths
-    per_sample = int(widths.sum()) * bool(perceptron.dropouts) + 4 * int(widths[0]) * (task.batches.draws is not None)
-    return max(1, KEPT_BYTES // (task.batches.index[0].size * per_sample)) if per_sample else len(task.start)
+    widths, seen = perceptron.layers.widths, task.batches.index[0].size
+    distinct = seen if task.batches.draws is not None else min(seen, task.samples.index.shape[1])
+    return int(seen * widths.sum() * bool(perceptron.dropouts) + 4 * distinct * widths[0] * copies_samples)
 
 
 def _in_memory(task: Task) -> tuple[Samples, Array]:

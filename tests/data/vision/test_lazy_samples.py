@@ -151,7 +151,7 @@ def test_stored_images_train_on_the_gpu(
 
 def test_the_next_batch_is_read_by_another_thread(folder: Path, tiny: Tiny, monkeypatch: pytest.MonkeyPatch) -> None:
     store_as("files", monkeypatch)
-    federation = Federation(experiment_of(tiny, folder))
+    federation = Federation(experiment_of(tiny, folder).replace(training={"engine": "stacked"}))
     read, calls = ImageFiles.read, []
 
     def recorded(reader: ImageFiles, numbers: Any, seeds: Any) -> Any:

@@ -20,6 +20,7 @@ from fedgen.machine.native import library
 from fedgen.server.pools.on_ray import ray_cluster
 from fedgen.server.run.coordinator import coordinator_of
 from fedgen.server.store.checkpoint import load_newest
+from fedgen.training.engines import native
 from fedgen.training.engines.stacked import Stacked
 from fedgen.training.optimizers import Sgd
 
@@ -96,6 +97,15 @@ def test_a_method_may_ask_for_more_than_the_kernel_has(change, federation):
     expected = replace(trainer, engine=Stacked()).train(block, control).rows
     torch.testing.assert_close(trainer.train(block, control).rows, expected)
     assert change == "control" or trainer.add(block, torch.ones(3).double()) is None
+
+
+def test_a_client_whose_samples_would_fill_the_memory_is_trained_by_stacked(federation, monkeypatch):
+    block = federation.block(torch.arange(3), federation.method.initial_state(0)["model"], {}, 0)
+    trainer = federation.learner.trainer
+    expected = replace(trainer, engine=Stacked()).train(block).rows
+    assert not torch.equal(trainer.train(block).rows, expected)
+    monkeypatch.setattr(native, "CLIENT_BYTES", 1000)
+    assert torch.equal(trainer.train(block).rows, expected)
 
 
 def test_without_the_library_auto_chooses_stacked_and_a_request_is_refused(tiny, remove_library, tmp_path):
