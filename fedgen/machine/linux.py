@@ -57,6 +57,11 @@ def processor_name() -> str:
     return _cpu_info("model name") or platform.processor() or platform.machine()
 
 
+def processor_vendor() -> str:
+    """Return the vendor of an x86 processor, such as "AuthenticAMD"; Windows has it at the end of the name."""
+    return _cpu_info("vendor_id") or platform.processor().rpartition(" ")[2]
+
+
 def processor_flags() -> list[str]:
     """Return the instruction sets of an x86 processor, such as "avx2"; none if they are unknown."""
     return _cpu_info("flags").split()

@@ -20,6 +20,8 @@ from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from fedgen.machine.device import gpu_model
+from fedgen.machine.fast_layers import fast_layers
+from fedgen.machine.products import kernel_name
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.sample_cache import FOR_LATER, Key, SampleCache, TensorForm, hollow, is_solid, key_of, keys_of
 from fedgen.parameters import canonical
@@ -27,8 +29,8 @@ from fedgen.parameters import canonical
 TOGETHER, FEWEST_TOGETHER = 16, 4
 """Samples of one length that are computed at a time, which takes half the time of one after another."""
 
-CACHE_VERSION = 2
-"""Part of the names of the files on disk. Earlier ones may hold outputs that the module had changed in place."""
+CACHE_VERSION = 3
+"""Part of the names of the files on disk. It changes with the way in which outputs are computed."""
 
 BATCHES = 64
 """The number of whole batches that are cached, because full-batch clients repeat theirs."""
@@ -172,8 +174,8 @@ class FrozenLayers:
     def keep_for_later(self, module: nn.Module, x: Tensor, folder: Path, precision: str = "float32") -> None:
         """Store small outputs on disk for later runs.
 
-        The file's name hashes the layers' weights, device, precision and outputs for x[s, ...], so other versions,
-        processors or prompts get another file.
+        The file's name hashes the layers' weights, device, precision, kernel, grouping and outputs for x[s, ...], so
+        other versions, processors or prompts get another file.
         """
         if not self.calls or self.size_bytes > FOR_LATER:
             return
@@ -185,7 +187,8 @@ class FrozenLayers:
         with torch.no_grad(), isolated_rng(), evaluating(module):
             module(x)
             cached = [self.cache.get(key) or () for key in keys_of(x)]
-        origin = repr((self.weights_digest, x.device.type, gpu_model(x.device.type), precision))
+        arithmetic = x.device.type, gpu_model(x.device.type), precision, kernel_name(), TOGETHER
+        origin = repr((self.weights_digest, *arithmetic))
         name = _digest(origin, (tensor for tensors in cached for tensor in tensors if is_solid(tensor))).hex()
         self.cache.for_later(folder / "frozen" / f"v{CACHE_VERSION}-{name}.sqlite")
 
@@ -202,7 +205,8 @@ class FrozenLayers:
                 tensors.extend((is_read, each.to("cpu", copy=is_read)) for each in leaves if isinstance(each, Tensor))
             return outputs
 
-        with torch.no_grad(), isolated_rng(), evaluating(module), self.with_handler(record):
+        # The cache must hold the bits of one kernel, whoever fills it.
+        with torch.no_grad(), isolated_rng(), evaluating(module), fast_layers(module), self.with_handler(record):
             forward(canonical(x))  # as rows of a batch they lie anywhere
         return [  # contiguous, as they come from the cache: the layout decides the bits of what follows
             [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.language.chat_format import Decoding
 from fedgen.machine.device import HOST
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.models.hub.task_modules import NO_TOKEN, LanguageModel
 
 Call = Callable[..., Any]
@@ -61,6 +63,7 @@ def generate(
     answers: list[list[int]] = [[] for _ in prompts]
     needs_equal_lengths = isinstance(module, LanguageModel) and not module.batches_any_lengths
     at_once = 1 if isinstance(module, LanguageModel) and not module.generates_in_batches else PROMPTS_AT_ONCE
+    decode = call if isinstance(module, LanguageModel) else partial(_without_cache, call, width)
 
     def batch_key(row: int) -> tuple[int, int | None]:
         """Prompts share a batch if they get as many new tokens and, where the model needs it, are equally long."""
@@ -73,9 +76,8 @@ def generate(
             tensors = [torch.tensor(prompts[row]) for row in some]
             ids = nn.utils.rnn.pad_sequence(tensors, batch_first=True, padding_value=NO_TOKEN).to(device)
             limited = replace(decoding, max_new_tokens=limit)
-            generated = (
-                call(ids, limited) if isinstance(module, LanguageModel) else _without_cache(call, width, ids, limited)
-            )
+            with fast_layers(module):
+                generated = decode(ids, limited)
             for row, tokens in zip(some, generated, strict=True):
                 end = next((place for place, token in enumerate(tokens) if token in decoding.stop), len(tokens))
                 answers[row] = tokens[:end]

@@ -58,7 +58,7 @@ def _conv1d_forward(layer: Any, x: Tensor) -> Tensor:
     weight, a, b = _parts(layer)
     if is_packed(layer):
         return packed_forward(layer, x) + x @ b @ a
-    return x @ weight + x @ b @ a + layer.bias  # type: ignore[no-any-return]
+    return linear(x, weight.T) + x @ b @ a + layer.bias  # type: ignore[no-any-return]
 
 
 def _embedding(layer: Any, x: Tensor) -> Tensor:

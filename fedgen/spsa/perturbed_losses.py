@@ -21,6 +21,7 @@ from torch.nn import functional
 from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
@@ -109,7 +110,8 @@ class ModuleProbe:
         losses = []
         autocast = computing_in(self._precision, self._model.device)
         # Every loss seeds torch's random numbers, whose state is restored afterwards.
-        with torch.no_grad(), isolated_rng(), evaluating(self._model.scratch), autocast:
+        module = self._model.scratch
+        with torch.no_grad(), isolated_rng(), evaluating(module), autocast, fast_layers(module):
             for index, client in enumerate(block.clients.tolist()):
                 x, y = next(client_batches(block.samples, batches, index))
                 client_numbers, loss = self._measure_client(replica, block.round, client, x, y)

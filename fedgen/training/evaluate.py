@@ -14,6 +14,7 @@ from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import current_readers
 from fedgen.errors import FedgenError
 from fedgen.lazy_samples import LazySamples
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.model import Model
@@ -106,7 +107,7 @@ class EvaluateFunction:
 
     def __call__(self, module: nn.Module, x: Tensor, y: Tensor, context: EvaluateContext) -> dict[str, float]:
         loader = HeldOutLoader(self.model, x, y, self.batch_size)
-        with own_global_generators(), torch.no_grad():
+        with own_global_generators(), torch.no_grad(), fast_layers(module):
             seed_global_generators(self.model.seed)
             returned = self.function(self.model.for_custom_code(module.eval()), loader, context)
         self.has_read_loader |= loader.was_read

@@ -33,6 +33,7 @@ from fedgen.data.embedded.encoder_device import cache_label
 from fedgen.data.intake import TOGETHER
 from fedgen.data.preparation import read_intake
 from fedgen.errors import SettingError
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Array
 from fedgen.settings.error_messages import validate_params
@@ -123,7 +124,9 @@ class Encoding:
         return ScaledEmbeddings((factor * x, factor * test_x), factor, learned, EmbeddingOrigin.of(content, x))
 
     def _hash(self, encoder: object, content: str) -> str:
-        """Hash everything that the embeddings depend on: samples, encoder, code, device and weights.
+        """Hash everything that the embeddings depend on: samples, encoder, code, device, kernel and weights.
+
+        How samples are grouped into batches follows from the encoder's code and parameters.
 
         Return "" for custom code that reads what cannot be hashed, whose embeddings are then not cached.
         """
@@ -254,7 +257,7 @@ class EncodedInputReader(InputReader):
     def _encode_samples(self, module: nn.Module, raw: RawSamples) -> RawSamples:
         x = torch.from_numpy(np.array(raw.x))
         x = x.float() if x.is_floating_point() else x
-        with torch.no_grad(), cuda_as_host(":" in self.encoder):
+        with torch.no_grad(), cuda_as_host(":" in self.encoder), fast_layers(module):
             embeddings = join_batches((embed(module, batch) for batch in x.split(TOGETHER)), len(x)).float()
         return replace(raw, x=(self.factor * embeddings).numpy())
 

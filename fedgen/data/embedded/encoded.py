@@ -48,6 +48,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import say
 from fedgen.lazy_samples import is_random
 from fedgen.machine.device import HOST
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.registry import find, is_pretrained, parameters, register
 from fedgen.settings.label_kinds import WITH_KIND
 
@@ -260,7 +261,8 @@ class _SampleEncoder:
                 yield self.encoding.checked(part, done - batch.start, "sample")
                 say(f"encoding {self.name}: {done:,} of {len(samples):,} samples")
 
-        return join_batches(checked_parts(), len(samples))
+        with fast_layers(module):
+            return join_batches(checked_parts(), len(samples))
 
     def _encode_batch(
         self, module: nn.Module, device: torch.device, samples: Tensor, first: int, batch: slice

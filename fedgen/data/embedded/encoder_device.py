@@ -34,6 +34,7 @@ from fedgen.machine.device import (
 )
 from fedgen.machine.faults import MachineFault
 from fedgen.machine.process import deterministic_if_possible
+from fedgen.machine.products import kernel_name, with_plain_products
 
 Batch = TypeVar("Batch")
 
@@ -62,8 +63,8 @@ def encoding_on_worker(call: Callable[[Callable[[], Tensor]], Tensor] | None) ->
 
 @contextmanager
 def encoding_here() -> Iterator[None]:
-    """Let this machine compute the embeddings, and ignore any cached ones that a worker may have computed."""
-    with set_within(_CACHE_SUFFIX, " here"), encoding_on_worker(None):
+    """Let this machine compute the embeddings with torch's default kernels, and ignore those of a worker."""
+    with set_within(_CACHE_SUFFIX, " here"), encoding_on_worker(None), with_plain_products():
         yield
 
 
@@ -123,7 +124,7 @@ def device_label() -> str:
 
 def cache_label() -> str:
     """Return what, besides the samples and the encoder, distinguishes cached embeddings."""
-    return _LABEL.get() + _CACHE_SUFFIX.get()
+    return (_LABEL.get() or kernel_name()) + _CACHE_SUFFIX.get()
 
 
 def encoder_device() -> torch.device:

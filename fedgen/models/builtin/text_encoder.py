@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.data.embedded.embeddings import TruncatingEncoder
 from fedgen.data.embedded.encoder_device import encoded_batches, encoder_device
 from fedgen.data.language.texts import pad_tokens
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.models.builtin.minilm import Layers, WordPieces, minilm_encoder
 from fedgen.registry import register
 
@@ -51,7 +52,7 @@ class MiniLmEncoder(TruncatingEncoder):
             return vectors
 
         embeddings = torch.empty(len(rows), bert.width)
-        with torch.no_grad():
+        with torch.no_grad(), fast_layers(bert):
             for places, vectors in zip(together, encoded_batches(encode_batch, together), strict=True):
                 embeddings[places] = vectors
         return embeddings

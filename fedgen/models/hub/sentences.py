@@ -16,6 +16,7 @@ from fedgen.data.embedded.encoder_device import encoded_batches, encoder_device
 from fedgen.data.hub_models import HubSnapshot, Revision, display_name, package, quiet
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.registry import register
 
 
@@ -51,7 +52,8 @@ class HubTextEncoder(TruncatingEncoder):
             return vectors.float()
 
         try:
-            parts = [*encoded_batches(encode_batch, together)]
+            with fast_layers(model):
+                parts = [*encoded_batches(encode_batch, together)]
         finally:
             model.to(HOST)  # it stays loaded, and training needs the GPU
         embeddings = torch.empty(len(texts), parts[0].shape[1])

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.device import HOST
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
@@ -48,7 +49,8 @@ class Sequential:
             for client in range(len(rows)):
                 workspace.load_client(task.start[client], {name: value[client] for name, value in buffers.items()})
                 client_optimizer_state = {name: value[client : client + 1] for name, value in optimizer_state.items()}
-                losses.append(self._train_client(task, client, workspace, client_optimizer_state))
+                with fast_layers(workspace.module):
+                    losses.append(self._train_client(task, client, workspace, client_optimizer_state))
                 rows[client] = workspace.finish_client()
                 for name, value in buffers.items():  # the module may have replaced a buffer instead of changing it
                     value[client] = tensor_of(workspace.module, name).detach()

@@ -1,4 +1,4 @@
-"""Recognises the samples of a stored run in embeddings that another device has computed, whose last bits differ."""
+"""Recognises the samples of a stored run in embeddings whose last bits differ, as another kernel has computed them."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from fedgen.clients.worker import divide_loaded
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.embedded.encoder_device import encoding_here
 from fedgen.federation.samples import load_dataset
+from fedgen.machine.products import PLAIN_KERNEL, kernel_name
 from fedgen.settings.experiment import Experiment
 
 EMBEDDED = "embedded"
-"""In the "data" of environment.json: the hash of what was encoded with its targets, and the embeddings' statistics."""
+"""In the "data" of environment.json: the hash of what was encoded with its targets, its statistics and kernel."""
 
 TOLERANCE = 0.01
 """The change of a statistic, relative to the root mean square of the embeddings, that is put down to rounding."""
@@ -31,7 +32,7 @@ def embedding_record(dataset: Dataset) -> dict[str, Json]:
         return {}
     without_inputs = replace(dataset, x=torch.zeros(len(dataset.y), 1), test_x=torch.zeros(len(dataset.test_y), 1))
     digest = sha256(f"{origin.sha256} {without_inputs.sha256}".encode()).hexdigest()
-    return {EMBEDDED: {"sha256": digest, "statistics": [*origin.statistics]}}
+    return {EMBEDDED: {"sha256": digest, "statistics": [*origin.statistics], "kernel": kernel_name()}}
 
 
 def embeds_same_samples(
@@ -42,7 +43,8 @@ def embeds_same_samples(
     If the run `has_moved` to another kind of device, the embeddings may differ by more than rounding.
     """
     now: Any = embedding_record(dataset).get(EMBEDDED)
-    if now is None or not (experiment.training.on_gpu or has_moved):
+    has_other_kernel = before.get(EMBEDDED, {}).get("kernel", PLAIN_KERNEL) != kernel_name()
+    if now is None or not (experiment.training.on_gpu or has_moved or has_other_kernel):
         return False
     if EMBEDDED not in before:  # up to version 0.7, the coordinator encoded, and only it can repeat those bits
         with encoding_here():

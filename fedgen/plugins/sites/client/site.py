@@ -14,6 +14,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.data.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
+from fedgen.machine.products import with_plain_products
 from fedgen.plugins.sites.client.gate import Gate
 from fedgen.plugins.sites.client.joined import JoinedRun
 from fedgen.plugins.sites.client.keys import fingerprint, key_mismatch, private_key, public_key, public_keys_of
@@ -184,7 +185,8 @@ class Site:
         self.file.check_data()
         cache_key = offer.digest, self.file.data_stamp, self.file.keys.allow
         if self._samples is None or self._samples[0] != cache_key:
-            self._samples = cache_key, SiteSamples.read(offer, experiment, self.file, self.states)
+            with with_plain_products():  # a run requires embeddings with the bits that it began with
+                self._samples = cache_key, SiteSamples.read(offer, experiment, self.file, self.states)
         return self._samples[1]
 
     def gate_for(self, federation: Federation, client: int) -> Gate:
