@@ -84,7 +84,9 @@ class FunctionBackdoor(BaseAttack):
         """Call the function on x[s, ...] and y[s], which may be standardised, and return tensors of the same form."""
         scaling = self.run_info.scaling
         host_x = on_host(x)
-        raw_x = host_x if scaling is None else scaling.restored(host_x)
+        raw_x = host_x
+        if scaling is not None:
+            raw_x = scaling.restored_exactly(host_x) if x.dim() == 2 else scaling.restored(host_x)
         try:
             with own_global_generators():
                 seed_global_generators(seed)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array, coarse
+from fedgen.basics.json_types import Json
 from fedgen.basics.reading_rules import ReadingRules
 
 CHANNELS = (1, 3, 4)
@@ -17,6 +19,10 @@ CHANNELS = (1, 3, 4)
 
 SMALLEST_SIDE = 8
 """A square sample without a channel axis counts as a grey image from this side length on."""
+
+
+NORMAL_QUARTILE_RANGE = 1.349
+"""The distance between the quartiles of a normal distribution, in standard deviations."""
 
 
 def is_image(shape: Sequence[int]) -> bool:
@@ -49,6 +55,13 @@ class Scaling:
         return cls(x.mean(0), torch.where(deviation > 0, deviation, torch.ones_like(deviation)))
 
     @classmethod
+    def of_quartiles(cls, x: Tensor) -> Scaling:
+        """Estimate the same from the quartiles, which outliers do not move, for each feature whose quartiles differ."""
+        low, median, high = torch.from_numpy(np.quantile(x.numpy(), (0.25, 0.5, 0.75), axis=0))
+        plain, deviation = cls.of(x), (high - low) / NORMAL_QUARTILE_RANGE
+        return cls(torch.where(high > low, median, plain.mean), torch.where(high > low, deviation, plain.deviation))
+
+    @classmethod
     def of_channels(cls, batches: Iterable[Tensor]) -> Scaling:
         """Measure the mean and standard deviation of each channel over batches; a constant channel gets 1."""
         counts, means, variances = [], [], []
@@ -75,6 +88,19 @@ class Scaling:
         """Convert x[s, ...] back to the data's units."""
         return x * self.deviation + self.mean
 
+    def restored_exactly(self, x: Tensor) -> Tensor:
+        """Like `restored`, but prefer the short decimal that was scaled, so that a category is 1 and an age is 65."""
+        offset = x.double() * self.deviation
+        values = offset + self.mean
+        error = (2 * offset.abs() + values.abs()).clamp_min(1e-30) * 2.0**-24  # of rounding to float32
+        step = 10 ** (2 * error).log10().ceil()
+        short = ((values / step).round() * step).to(self.mean.dtype)
+        return torch.where(self.scaled(short) == x, short, values).float()
+
+    def inverse(self) -> Scaling:
+        """Return the scaling that undoes this one, in float64."""
+        return Scaling(-self.mean.double() / self.deviation, 1 / self.deviation.double())
+
     def after(self, first: Scaling | None) -> Scaling:
         """Compose this scaling with one that was applied `first`."""
         if first is None:
@@ -83,6 +109,42 @@ class Scaling:
 
     def on(self, device: torch.device) -> Scaling:
         return Scaling(self.mean.to(device), self.deviation.to(device))
+
+    def record(self) -> dict[str, Json]:
+        dtype = str(self.mean.dtype).removeprefix("torch.")
+        return {"dtype": dtype, "mean": self.mean.tolist(), "deviation": self.deviation.tolist()}
+
+    @classmethod
+    def read(cls, record: Mapping[str, Any] | None) -> Scaling | None:
+        """Parse a `record`, if there is one. Raises KeyError, TypeError or ValueError."""
+        if record is None:
+            return None
+        dtype = torch.float64 if record["dtype"] == "float64" else torch.float32
+        return cls(*(torch.tensor(record[name], dtype=dtype) for name in ("mean", "deviation")))
+
+
+@dataclass(frozen=True)
+class Scalings:
+    """The scaling of a model's inputs, and that of its targets [outputs]. It is false if there is neither."""
+
+    inputs: Scaling | None = None
+    targets: Scaling | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.inputs or self.targets)
+
+    def __or__(self, other: Scalings) -> Scalings:
+        return Scalings(self.inputs or other.inputs, self.targets or other.targets)
+
+    def without(self, other: Scalings) -> Scalings:
+        return Scalings(None if other.inputs else self.inputs, None if other.targets else self.targets)
+
+    def record(self) -> dict[str, Json]:
+        return {name: scaling.record() for name, scaling in vars(self).items() if scaling}
+
+    @classmethod
+    def read(cls, record: Mapping[str, Any]) -> Scalings:
+        return cls(Scaling.read(record.get("inputs")), Scaling.read(record.get("targets")))
 
 
 def single(*parts: Array, reading: int = 2) -> list[Array]:

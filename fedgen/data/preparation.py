@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from math import prod
 from pathlib import Path
@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.basics.scaling import Scaling
+from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.outputs import Scale, form_of
@@ -82,7 +82,8 @@ class Preparation:
     `shape` and `dtype` describe one sample as the model sees it, and `answer` is the shape of one target. For a table,
     `target` and `unit` name the predicted column and its unit. With `unit_norm`, each sample is divided by its L2 norm
     after the scaling. `output_kind` is the resolved `model.output_kind`, and `given_y` and `target_scaling` are those
-    of `Dataset`; the module itself applies the latter.
+    of `Dataset`; the module itself applies the latter. Neither scaling includes the `model_scaling`, which is folded
+    into the saved weights.
     """
 
     intake: InputReader
@@ -97,6 +98,7 @@ class Preparation:
     output_kind: str = "legacy"
     given_y: tuple[str, tuple[int, ...]] | None = None
     target_scaling: Scaling | None = None
+    model_scaling: Scalings = field(default_factory=Scalings)
 
     @classmethod
     def of(cls, dataset: Dataset) -> Preparation:
@@ -108,13 +110,14 @@ class Preparation:
             intake_of(dataset),
             dataset.input_shape,
             dataset.x.dtype,
-            dataset.scaling,
+            dataset.outer_scaling.inputs,
             dataset.targets,
             tuple(dataset.y.shape[1:]),
             target.name if target else dataset.intake.target if dataset.intake else "",
             target.unit if target else "",
             given_y=None if given is None else (str(given.dtype).removeprefix("torch."), tuple(given.shape)),
-            target_scaling=dataset.target_scaling,
+            target_scaling=dataset.outer_scaling.targets,
+            model_scaling=dataset.model_scaling,
         )
 
     def ready(self, raw: RawSamples) -> Tensor:
@@ -170,12 +173,13 @@ class Preparation:
             y,
             names,
             kind=kind,
-            scaling=self.scaling,
+            scaling=self.scaling or self.model_scaling.inputs,
             given_y=given,
             given_labels=self.targets.given,
             has_declared_order=self.targets.has_declared_order,
             text_form=self.targets.text_form,
-            target_scaling=self.target_scaling,
+            target_scaling=self.target_scaling or self.model_scaling.targets,
+            model_scaling=self.model_scaling,
         )
 
     def record(self) -> dict[str, Json]:
@@ -185,7 +189,7 @@ class Preparation:
             "intake": {"kind": self.intake.name, **self.intake.record()},
             "shape": [*self.shape],
             "dtype": str(self.dtype).removeprefix("torch."),
-            "scaling": _record_of(self.scaling),
+            "scaling": self.scaling.record() if self.scaling else None,
             "targets": {
                 "kind": self.targets.kind,
                 "outputs": self.targets.outputs,
@@ -197,8 +201,9 @@ class Preparation:
                 **({"labels": {**vars(labels), "values": [*labels.values]}} if labels else {}),
                 **({"has_declared_order": True} if self.targets.has_declared_order else {}),
                 **({"text_form": vars(self.targets.text_form)} if self.targets.text_form.task else {}),
-                **({"scaling": _record_of(self.target_scaling)} if self.target_scaling else {}),
+                **({"scaling": self.target_scaling.record()} if self.target_scaling else {}),
             },
+            **({"model_scaling": self.model_scaling.record()} if self.model_scaling else {}),
             **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
             **({"unit_norm": True} if self.unit_norm else {}),
         }
@@ -218,7 +223,7 @@ class Preparation:
                 read_intake(record["intake"]),
                 tuple(record["shape"]),
                 DTYPES[record["dtype"]],
-                _scaling(record["scaling"]),
+                Scaling.read(record["scaling"]),
                 Targets(
                     targets["kind"],
                     targets["outputs"],
@@ -233,7 +238,8 @@ class Preparation:
                 bool(record.get("unit_norm")),
                 record.get("output_kind", "legacy"),
                 (targets["given"][0], tuple(targets["given"][1])) if "given" in targets else None,
-                _scaling(targets.get("scaling")),
+                Scaling.read(targets.get("scaling")),
+                Scalings.read(record.get("model_scaling", {})),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise SettingError(
@@ -244,20 +250,6 @@ class Preparation:
 def has_unit_norm(wrappers: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether the tables of `training.wrappers` divide every sample by its L2 norm."""
     return any(wrapper["name"] == "ggeur" and wrapper.get("normalise") for wrapper in wrappers)
-
-
-def _record_of(scaling: Scaling | None) -> Json:
-    if scaling is None:
-        return None
-    dtype = str(scaling.mean.dtype).removeprefix("torch.")
-    return {"dtype": dtype, "mean": scaling.mean.tolist(), "deviation": scaling.deviation.tolist()}
-
-
-def _scaling(record: Mapping[str, Any] | None) -> Scaling | None:
-    if record is None:
-        return None
-    dtype = torch.float64 if record["dtype"] == "float64" else torch.float32
-    return Scaling(*(torch.tensor(record[name], dtype=dtype) for name in ("mean", "deviation")))
 
 
 LABEL = "label"

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import tomllib
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from safetensors import SafetensorError
+
 from fedgen.basics.context_variables import set_within
-from fedgen.basics.scaling import Scaling
+from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader
 from fedgen.data.archive import weights_file
@@ -19,6 +23,10 @@ from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.files.shared.outages import is_file, read_utf8
+from fedgen.files.tensor_reading import read_tensor_file
+
+METADATA = "scaling"
+"""The key of a `WeightsScaling` in the metadata of a safetensors file."""
 
 _WEIGHTS: ContextVar[str | None] = ContextVar("start_weights", default=None)
 
@@ -34,30 +42,69 @@ def earlier_input_reader() -> InputReader | None:
     return None if preparation is None else preparation.intake
 
 
-def input_scaling_of(weights: str | None, dataset: Dataset) -> Scaling | None:
-    """Return the scaling that turns these samples into inputs like the earlier ones; None if there is none."""
-    preparation = _read_preparation(weights)
-    earlier, own = preparation and preparation.scaling, dataset.scaling
-    if not earlier or not dataset.x.is_floating_point() or not _fits(earlier, dataset.input_shape):
-        return None
-    if own is None:
-        return earlier
-    if not earlier.mean.any():  # only the factor of `norm`, which the reader has computed for these samples too
-        return None
-    return Scaling((earlier.mean - own.mean) / own.deviation, earlier.deviation / own.deviation)
+@dataclass(frozen=True)
+class WeightsScaling:
+    """The scaling with which weights were trained.
 
+    Attributes:
+        folded: The part that is in the weights of the first and the last linear layer.
+        outer: The part that the weights lack.
+        numbers: The number of a regression's targets, 0 for another task, or None for foreign weights.
+        is_in_file: Whether their file records this, as it has since version 0.11.
+    """
 
-def target_scaling_of(weights: str | None, dataset: Dataset) -> Scaling | None:
-    """Return the statistics of the earlier targets, if it standardised them and there are as many."""
-    preparation = _read_preparation(weights)
-    earlier = preparation and preparation.target_scaling
-    return earlier if earlier and len(earlier.mean) == dataset.targets.outputs else None
+    folded: Scalings = field(default_factory=Scalings)
+    outer: Scalings = field(default_factory=Scalings)
+    numbers: int | None = None
+    is_in_file: bool = False
 
+    @classmethod
+    def of(cls, data: Dataset | Preparation) -> WeightsScaling:
+        """Describe the saved model of a run on these data."""
+        outer = Scalings(data.scaling, data.target_scaling).without(data.model_scaling)
+        return cls(data.model_scaling, outer, data.targets.outputs if data.targets.kind == "numbers" else 0)
 
-def has_other_targets(weights: str | None, dataset: Dataset) -> bool:
-    """Return whether a run or export predicted another number of outputs, so that its head is replaced."""
-    preparation = _read_preparation(weights)
-    return preparation is not None and preparation.targets.outputs != dataset.targets.outputs
+    @classmethod
+    def read(cls, weights: str | None) -> WeightsScaling:
+        """Read it from the file that `model.weights` names, or else from the folder of that file."""
+        if weights is None:
+            return cls()
+        try:
+            text = read_tensor_file(weights_file(weights), lambda file: (file.metadata() or {}).get(METADATA))
+        except (OSError, SafetensorError):  # loading the weights explains it
+            return cls()
+        if text is None:
+            preparation = _read_preparation(weights)
+            return cls() if preparation is None else cls.of(preparation)
+        try:
+            record = json.loads(text)
+            return cls(Scalings.read(record["folded"]), Scalings.read(record["outer"]), record["numbers"], True)
+        except (AttributeError, KeyError, TypeError, ValueError):  # another program has used the same key
+            return cls()
+
+    @property
+    def metadata(self) -> dict[str, str]:
+        record = {"folded": self.folded.record(), "outer": self.outer.record(), "numbers": self.numbers}
+        return {METADATA: json.dumps(record)}
+
+    def of_inputs(self, dataset: Dataset) -> Scaling | None:
+        """Return the scaling that turns these samples into inputs like the earlier ones; None if there is none."""
+        earlier, own = (self.folded | self.outer).inputs, dataset.scaling
+        if not earlier or not dataset.x.is_floating_point() or not fits(earlier, dataset.input_shape):
+            return None
+        if own is None:
+            return earlier
+        if not earlier.mean.any():  # only the factor of `norm`, which the reader has computed for these samples too
+            return None
+        return Scaling((earlier.mean - own.mean) / own.deviation, earlier.deviation / own.deviation)
+
+    def of_targets(self, dataset: Dataset) -> Scaling | None:
+        """Return the statistics of the earlier targets, if they were standardised and the head stays."""
+        return None if self.has_other_head(dataset) else (self.folded | self.outer).targets
+
+    def has_other_head(self, dataset: Dataset) -> bool:
+        """Return whether the weights are known to have predicted something else than so many numbers."""
+        return self.numbers not in (None, WeightsScaling.of(dataset).numbers)
 
 
 def split_seed_of(weights: str | None, dataset: Dataset, settings: Mapping[str, object]) -> int | None:
@@ -79,7 +126,7 @@ def split_seed_of(weights: str | None, dataset: Dataset, settings: Mapping[str, 
     return seed
 
 
-def _fits(scaling: Scaling, shape: tuple[int, ...]) -> bool:
+def fits(scaling: Scaling, shape: tuple[int, ...]) -> bool:
     """Return whether statistics are those of samples of this shape, or of their channels."""
     sizes = scaling.mean.shape[-len(shape) :]
     return sizes.numel() == scaling.mean.numel() and all(a in (1, b) for a, b in zip(sizes, shape, strict=False))

@@ -29,6 +29,7 @@ from fedgen.federation.trials.probe_result import EvaluationFindings
 from fedgen.lazy_samples import on_device, subset
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
+from fedgen.models.base.model_scaling import folded
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.training.evaluate import KEY, EvaluateContext, EvaluateFunction
@@ -124,7 +125,7 @@ class CustomEvaluation:
 
     def _evaluate_state(self, state: Tensors, eval_data: EvalData) -> Mapping[str, float]:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
-        module = self._model.module_at(state["model"])
+        module = folded(self._model.module_at(state["model"]), self._model.scaling)
         tensors = list_module_tensors(module)
         initial_local_tensors = self._model.initial_client_buffers
         for name in self._model.local_statistics:  # these buffers stay with the clients, so the state lacks them
@@ -133,10 +134,10 @@ class CustomEvaluation:
             return self.evaluate_module(module, eval_data)
 
     def evaluate_module(self, module: nn.Module, eval_data: EvalData) -> Mapping[str, float]:
-        """Return the function's result for a module that has its own weights."""
+        """Return the function's result for a module that has its own weights, and any scaling folded in."""
         split = "test" if eval_data.first else "validation"  # the test set is evaluated first
         context = EvaluateContext(split, eval_data.round, eval_data.client, self._model.device)
-        return self._function(module, eval_data.x, eval_data.y, context)
+        return self._function(module, self._model.in_own_units(eval_data.x), eval_data.y, context)
 
     def per_sample(self, result: Mapping[str, float], y: Tensor) -> Tensors:
         """Spread a result over the s samples with targets y, as fedgen passes all metrics on as values per sample.

@@ -30,7 +30,7 @@ from fedgen.federation.data.reading import (
     read_with_trial,
     trains_gan,
 )
-from fedgen.federation.data.standardising import normalises_itself, rule_for_inputs, rule_for_targets, standardise_data
+from fedgen.federation.data.standardising import scaling_settings, standardise_data
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial
 from fedgen.files.folders import data_folder
@@ -157,11 +157,8 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "trains_gan": trains_gan(experiment),
         "may_feed_transformers": may_feed_transformers(experiment),
         "day": str(reading_day_for(experiment)),
+        "scaling": scaling_settings(experiment),
     }
-    rules = rule_for_inputs(experiment), rule_for_targets(experiment)
-    if any(rules):
-        weights = experiment.model.weights if {"weights", "weights_or_new_head"} & {*rules} else None
-        settings["scaling"] = (*rules, weights, data.standardise_images, normalises_itself(experiment))
     if data.dataset.name in ("table", "encoded"):
         settings["categories_of"] = experiment.model.weights
     if experiment.training.compute_loss:

@@ -24,7 +24,7 @@ from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
-from fedgen.training.fit import RECEIVED, FunctionContext, checked_row, frozen_module_at, module_at, scalars_of
+from fedgen.training.fit import RECEIVED, FunctionContext, checked_row, custom_module_at, frozen_module_at, scalars_of
 from fedgen.training.learner import Learner
 
 STATE = "server_state"
@@ -147,7 +147,7 @@ class ServerStep:
     def take(self, function: ServerFunction, learner: Learner, tensors: Tensors, collect: Collect) -> ServerResult:
         """Call the function on the aggregated "model" [d] of `tensors`, which also have `START` and `STATE`."""
         model, device, aggregated, start = learner.model, learner.device, tensors["model"], tensors[START]
-        module = module_at(model, aggregated)
+        module = custom_module_at(model, aggregated)
         replies = HiddenReplies(self.hidden) if self.hidden else self._replies(learner, start, collect)
         context = ServerContext(self.round, device, decode_tree(as_bytes(tensors[STATE]), device), {}, model, start)
         watcher = OverwriteWatcher(module) if self.watches and self.round == 0 and not is_debugging() else None

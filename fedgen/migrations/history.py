@@ -8,6 +8,7 @@ from functools import cache
 
 from fedgen.migrations import conditions
 from fedgen.settings import predicates
+from fedgen.settings.regression_defaults import FOR_REGRESSION, derives_rate, derives_schedule
 
 
 @dataclass(frozen=True)
@@ -181,6 +182,8 @@ HISTORY: tuple[SettingChange, ...] = (
     # 0.11
     DefaultChanged("0.11", "dataset.reading", of=("table",), before=7, where=conditions.chooses_categories),
     DefaultChanged("0.11", "dataset.reading", of=("encoded",), before=8, where=conditions.chooses_categories),
+    DefaultChanged("0.11", "training.auto_optimizer", before=None, now=FOR_REGRESSION, where=derives_rate),
+    DefaultChanged("0.11", "training.auto_schedule", before=None, now=FOR_REGRESSION, where=derives_schedule),
 )
 """All changes, oldest first."""
 

@@ -39,6 +39,8 @@ def with_automatic_choices(training: Mapping[str, Any], key: str, change: object
     automatic = others.pop(f"auto_{key}", None)
     if not automatic or not isinstance(change, Mapping) or "name" in change:
         return others
+    if automatic == "regression":
+        return others if "lr" in change else dict(training)
     keeps_rate = key == "schedule" or automatic == "name" or "lr" in change
     return others | {f"auto_{key}": "name" if keeps_rate else "name_and_rate"}
 

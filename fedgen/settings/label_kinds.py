@@ -32,6 +32,16 @@ def is_regression_loss(name: object) -> bool:
     return is_built_in or bool(TORCH_REGRESSION_LOSS.fullmatch(str(name)))
 
 
+def is_squared_loss(name: object) -> bool:
+    """Return whether `model.loss` names the squared error, of fedgen or of torch."""
+    return is_regression_loss(name) and bool(re.search("squared|MSE|mse", str(name)))
+
+
+def has_threshold(name: object) -> bool:
+    """Return whether `model.loss` names a loss of regression that is linear beyond a threshold."""
+    return is_regression_loss(name) and bool(re.search("(?i)huber|smooth", str(name)))
+
+
 def advise_on_kind(dataset: Choice, kind: str) -> str:
     """Return the end of a message that names `data.dataset.kind`, if fedgen has chosen this kind for the labels."""
     if dataset.name not in WITH_KIND or dataset.params["kind"] != "auto" or dataset.params.get("schema"):

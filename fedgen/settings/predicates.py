@@ -22,6 +22,9 @@ WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resne
 WITH_KNOWN_HEAD = WITH_LOGITS
 """Models whose head every version has found. A model that a user has registered is not among them."""
 
+DENSE_MODELS = ("logistic", "mlp")
+"""Models that begin with a linear layer."""
+
 FEW_CLIENTS = 14
 """The largest number of clients of which a tenth rounds to one."""
 
@@ -90,27 +93,27 @@ def _has_builtin_network(tables: Tables) -> bool:
     return model.get("output") == "linear" and not is_custom
 
 
-def _has_own_samples(tables: Tables) -> bool:
-    """Return whether fedgen neither has all samples nor interprets them."""
-    return get(tables, "data.dataset.name") in ("sites", "app") or bool(get(tables, "training.compute_loss"))
+def _has_remote_samples(tables: Tables) -> bool:
+    return get(tables, "data.dataset.name") in ("sites", "app")
 
 
 def may_standardise_inputs(tables: Tables) -> bool:
     """Return whether the default of `data.standardise` may have an effect. Embeddings with a `norm` are scaled."""
-    if _has_own_samples(tables):
-        return False
     has_ggeur = any(get(wrapper, "pooling") for wrapper in get(tables, "training.wrappers", ()))
     has_raw_embeddings = has_ggeur and get(tables, "data.dataset.norm") in (None, "none")
-    is_unscaled = reads_table(tables) or has_raw_embeddings
-    return bool(get(tables, "model.weights")) or (is_unscaled and _has_builtin_network(tables))
+    is_unscaled = (reads_table(tables) or has_raw_embeddings) and _has_builtin_network(tables)
+    return (is_unscaled or bool(get(tables, "model.weights"))) and not _has_remote_samples(tables)
+
+
+def loss_name(tables: Tables) -> object:
+    return get(tables, "model.loss.name") or get(tables, "model.loss", "cross_entropy")
 
 
 def may_standardise_targets(tables: Tables) -> bool:
     """Return whether the default of `data.standardise_targets` may have an effect."""
-    if _has_own_samples(tables) or get(tables, "model.loss", "cross_entropy") == "cross_entropy":
-        return False
-    loss = get(tables, "model.loss.name") or get(tables, "model.loss")
-    return bool(get(tables, "model.weights")) or (is_regression_loss(loss) and _has_builtin_network(tables))
+    has_own_loss = loss_name(tables) != "cross_entropy" or get(tables, "training.compute_loss")
+    is_unscaled = is_regression_loss(loss_name(tables)) and _has_builtin_network(tables)
+    return (is_unscaled or bool(has_own_loss and get(tables, "model.weights"))) and not _has_remote_samples(tables)
 
 
 def derives_f(tables: Tables) -> bool:

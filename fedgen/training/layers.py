@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from fedgen.models.base.target_units import TargetUnits
+from fedgen.models.base.target_units import TrainedTargetUnits
 from fedgen.parameters import Array
 
 Arrays = dict[str, Array]
@@ -142,18 +142,19 @@ class Dropout:
         return dx
 
 
-@layer_of(TargetUnits)
+@layer_of(TrainedTargetUnits)
 class Rescale:
-    """y = x * deviation + mean, with constants [o]."""
+    """y = x * deviation + mean, with constants [o]; dx = dy * gain."""
 
-    def __init__(self, module: TargetUnits, prefix: str) -> None:
+    def __init__(self, module: TrainedTargetUnits, prefix: str) -> None:
         self.mean, self.deviation = module.mean.cpu().numpy(), module.deviation.cpu().numpy()
+        self.gain = module.gain.cpu().numpy()
 
     def forward(self, parameters: Arrays, x: Array, draws: Draws) -> tuple[Array, Saved]:
         return x * self.deviation + self.mean, None
 
     def backward(self, parameters: Arrays, saved: Saved, dy: Array, gradients: Arrays, inner: bool) -> Array | None:
-        dx: Array = dy * self.deviation
+        dx: Array = dy * self.gain
         return dx
 
 

@@ -31,6 +31,7 @@ from fedgen.custom.weight_copies import has_layer_from_package, is_from_package
 from fedgen.data.language.prompts import Prompts
 from fedgen.data.language.token_intake import TokenInputReader
 from fedgen.data.preparation import Preparation
+from fedgen.data.start_run import WeightsScaling
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
@@ -306,7 +307,7 @@ def standard_network(trained: TrainedModel) -> tuple[dict[str, bytes], dict[str,
     layers = layers_of(trained.module, example_data)
     program = program_of(trained.module, example_data)
     tensors = {name: value.detach().clone().contiguous() for name, value in trained.module.state_dict().items()}
-    files = {WEIGHTS: save(tensors)}
+    files = {WEIGHTS: save(tensors, WeightsScaling.of(trained.preparation).metadata)}
     described: dict[str, Json] = {} if layers is None else {"layers": layers}
     if program is not None:
         files[PROGRAM], alone = program

@@ -31,8 +31,17 @@ from fedgen.server.store.merged_categories import has_merged_categories
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
-from fedgen.settings.label_kinds import WITH_KIND, is_regression_loss
-from fedgen.settings.predicates import BANKING77_TEST, dataset_before_encoding, is_gossip, uses_spsa
+from fedgen.settings.label_kinds import WITH_KIND, has_threshold, is_regression_loss
+from fedgen.settings.predicates import (
+    BANKING77_TEST,
+    dataset_before_encoding,
+    has_privacy,
+    is_gossip,
+    loss_name,
+    may_standardise_inputs,
+    reads_table,
+    uses_spsa,
+)
 from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 
 CORRECTED = "corrections"
@@ -112,6 +121,20 @@ def _has_server_function_on_gpu(run: StoredRun) -> bool:
 def _unlearns_probabilities(run: StoredRun) -> bool:
     gives_probabilities = get(run.config, "model.output_kind") == "probabilities"
     return _has_any(run, "aggregation", "unlearning_samples") and gives_probabilities
+
+
+def _has_own_loss_on_scaled_targets(run: StoredRun) -> bool:
+    is_own = _has_any(run, "training", "fit", "personalise", "compute_loss") or ":" in str(loss_name(run.config))
+    is_of_torch = is_regression_loss(loss_name(run.config)) and not _has_any(run, "training", "fit", "personalise")
+    return _has_any(run, "data", "standardise_targets") and is_own and not is_of_torch and not uses_spsa(run.config)
+
+
+def _may_lack_default_scaling(run: StoredRun) -> bool:
+    tables = run.config
+    is_declared = has_privacy(tables) and _has_any(run, "data", "dataset.schema")
+    was_exempt = is_declared or get(tables, "privacy.sums") == "secure" or _has_any(run, "training", "compute_loss")
+    is_unscaled = reads_table(tables) and may_standardise_inputs(tables) and not _has_any(run, "data", "standardise")
+    return run.version >= (0, 10) and was_exempt and is_unscaled
 
 
 def _uses_bfloat16(run: StoredRun) -> bool:
@@ -606,6 +629,22 @@ CORRECTIONS: tuple[Correction, ...] = (
         "rare_at_server",
         "the categories that were rare in the server's samples were merged at all sites",
         _merges_by_server_samples,
+        is_kept=True,
+    ),
+    Correction(
+        "loss_threshold",
+        "the threshold of the loss was in standard deviations of the targets, and not in their units",
+        lambda run: _has_any(run, "data", "standardise_targets") and has_threshold(loss_name(run.config)),
+    ),
+    Correction(
+        "own_loss_gradient",
+        "the gradients of a custom loss or loop grew with the variance of the standardised targets",
+        _has_own_loss_on_scaled_targets,
+    ),
+    Correction(
+        "default_scaling",
+        "secure sums, privacy or training.compute_loss switched off the default scaling of a table",
+        _may_lack_default_scaling,
         is_kept=True,
     ),
 )

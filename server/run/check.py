@@ -12,6 +12,8 @@ from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.hub_models import without_loading_large_models
 from fedgen.federation import Federation
+from fedgen.federation.data.reading import read_dataset
+from fedgen.federation.data.standardising import WRITTEN
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.defaults.resolve_auto import coordinates_on_host
 from fedgen.federation.model.unprobed_model import is_pretrained
@@ -41,7 +43,7 @@ def load_data(experiment: Experiment) -> Dataset:
         experiment: The experiment.
 
     Returns:
-        The data set. If it is standardised, its `scaling.restored` gives samples their own units back.
+        The data set. It has its own units, unless you have written `data.standardise`; see `scaling.restored`.
         Built-in images and `adult` are in the order of their file, in which index lists count them.
 
     Raises:
@@ -50,7 +52,12 @@ def load_data(experiment: Experiment) -> Dataset:
     experiment = with_own_data_dir(experiment)
     registry.search_in(experiment.search_path)
     register_objects(experiment)
-    dataset = load_dataset(pin_revisions(experiment)).dataset  # which gives it the tokenizer of the model
+    pinned = pin_revisions(experiment)  # which gives it the tokenizer of the model
+    dataset = trained_on = load_dataset(pinned).dataset
+    if dataset.is_standardised and experiment.data.standardise not in WRITTEN:
+        dataset = read_dataset(pinned)
+        dataset = dataset.single() if trained_on.model_scaling.inputs else dataset
+        vars(dataset)["sha256"] = trained_on.sha256
     if dataset.file_order is None or experiment.data.legacy_order:
         return dataset
     RETURNED_ORDERS.add(dataset.file_order.digest)

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 from fedgen import Experiment
 from fedgen.data.dataset import Dataset, Source
@@ -31,6 +32,26 @@ def test_a_file_of_arrays_says_whether_it_has_numbers(arrays, expected, tmp_path
 
 def test_a_source_of_the_user_says_whether_it_has_numbers():
     assert defaults_of({"dataset": Sums}, "huber") == ("iid", ("r_squared",))
+
+
+@pytest.mark.parametrize(
+    ("y", "is_regression"),
+    [
+        (SUMS, True),
+        (X[:, :2].double(), True),
+        (torch.arange(200).eq(77) * 2.5, True),  # mostly zeros
+        ((SUMS > 0).long(), False),
+        ((SUMS > 0).float(), False),
+        (torch.eye(4)[X.argmax(1)], False),
+    ],
+)
+def test_floats_of_a_torch_data_set_are_numbers_unless_they_are_0_and_1(y, is_regression):
+    expected = ("iid", ("r_squared",)) if is_regression else ("dirichlet", ("accuracy",))
+    assert defaults_of({"train": TensorDataset(X, y)}, torch.nn.MSELoss()) == expected
+
+
+def test_a_function_may_return_a_dataset():
+    assert defaults_of({"dataset": lambda: Sums().load(None)}) == ("iid", ("r_squared",))
 
 
 def test_built_in_classes_keep_their_defaults():

@@ -156,11 +156,16 @@ def _partition_labels(experiment: Experiment, partition: Partition, dataset: Dat
     return dataset.y if dataset.given_labels is None else given_values(dataset.given_labels, dataset.y)
 
 
+def _in_own_units(dataset: Dataset, x: Tensor) -> Tensor:
+    scaling = dataset.model_scaling.inputs
+    return scaling.restored_exactly(x) if scaling and dataset.is_standardised else x
+
+
 def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments: Container[str]) -> dict[str, object]:
     """Return those optional arguments that a partition's `split` names. The others are not computed."""
     numbers = training.numpy()
     offers: dict[str, Callable[[], object]] = {
-        "x": lambda: dataset.x[training].numpy(),
+        "x": lambda: _in_own_units(dataset, dataset.x[training]).numpy(),
         "numbers": lambda: numbers,
         "total": lambda: len(dataset.y),
         "places": lambda: dataset.places,  # the positions of the samples in their file

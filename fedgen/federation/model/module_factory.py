@@ -25,8 +25,10 @@ from fedgen.data.archive import load_adapters, load_weights, read_weights
 from fedgen.errors import SettingError
 from fedgen.federation.model.hugging_face_objects import ModelUse, prepare_module
 from fedgen.federation.model.quantisation import check_start_weights, mark_quantised
+from fedgen.federation.model.start_scaling import Rescaling
 from fedgen.machine.compilation import notice_compiler
 from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.base.model_scaling import with_carried_targets
 from fedgen.models.base.target_units import with_target_units
 from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
 from fedgen.models.hub.model import HubModel
@@ -58,10 +60,19 @@ def build_with_seed(experiment: Experiment, **injected: object) -> tuple[Any, to
         return built, rng_before, torch.get_rng_state()
 
 
-def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
-    """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
+def build_module_factory(
+    experiment: Experiment, dataset: Dataset, mapped: bool = False, gain: torch.Tensor | None = None
+) -> Callable[[], nn.Module]:
+    """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped.
+
+    It has the layers of the saved model, unless the `gain` of the targets' gradient asks for the training form.
+    """
     make = _factory_of_named_module(experiment, dataset, mapped)
-    return make if dataset.target_scaling is None else partial(with_target_units, make, dataset.target_scaling)
+    if dataset.target_scaling is None:
+        return make
+    if dataset.model_scaling.targets is None:
+        return partial(with_target_units, make, dataset.target_scaling, gain)
+    return make if gain is None else partial(with_carried_targets, make, dataset.target_scaling, gain)
 
 
 def _factory_of_named_module(experiment: Experiment, dataset: Dataset, mapped: bool) -> Callable[[], nn.Module]:
@@ -121,7 +132,7 @@ def _network_factory(section: ModelSection, network: object, dataset: Dataset, m
 
 
 def with_start_weights(
-    make: Callable[[], nn.Module], section: ModelSection, last_layer: LastLayer
+    make: Callable[[], nn.Module], section: ModelSection, last_layer: LastLayer, rescale: Rescaling
 ) -> Callable[[], nn.Module]:
     """Wrap a module factory so that it loads `model.weights` and freezes the parameters that are not trained."""
 
@@ -144,8 +155,10 @@ def with_start_weights(
             if not trains_lora:
                 merge_adapter(module, peft_adapter)
         if weights_file is not None:
-            add_missing_biases(module, read_weights(weights_file))
+            tensors = read_weights(weights_file)
+            add_missing_biases(module, tensors)
             load_weights(module, weights_file, partial(fit_weights, module, last_layer))
+            rescale(module, tensors)
 
         # 2. Freeze what `model.trained` leaves out. For LoRA, this attaches new adapters.
         if type(subset) is Lora and is_pretrained_model(module):  # an object that `compute_loss` gets unwrapped

@@ -27,7 +27,8 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
     # If the file has only the trained tensors, the model supplies the others.
     if experiment.model.save_trained_only:
         model = model_without_measures(experiment, example_data, Streams(experiment.experiment.seed))
-        if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
+        is_row = {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes
+        if is_row and (model.has_frozen_weights or not model.scaling):  # else the scaling is folded in already
             tensors = model.state_dict(model.layout.flatten(tensors))
 
     # The run's seed gives missing tensors the initial values that they had in the run.

@@ -17,9 +17,9 @@ from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.federation import Federation
+from fedgen.federation.data.standardising import is_private
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.lazy_samples import chunks, is_random
-from fedgen.settings.predicates import has_privacy
 
 GAN_SAMPLES = 256
 """The number of training samples whose range is compared with that of a custom generator."""
@@ -32,7 +32,7 @@ def large_features_note(federation: Federation) -> str:
     dataset = federation.dataset
     if federation.method_traits.one_shot:  # nothing is trained
         return ""
-    if dataset.x.dim() != 2 or not dataset.x.is_floating_point():
+    if dataset.x.dim() != 2 or not dataset.x.is_floating_point() or dataset.model_scaling.inputs:
         return ""
     deviations = dataset.x.std(0, correction=0)
     largest = float(deviations.max())
@@ -56,9 +56,14 @@ def large_targets_note(federation: Federation) -> str:
     columns = dataset.schema.columns if dataset.schema else ()
     column = next((column.name for column in columns if column.role == "target"), "")
     which = f"the targets, column {column!r}," if column else "the targets"
-    remedy = "set data.standardise_targets = true, or scale them yourself"
-    if has_privacy(federation.experiment.model_dump()):  # which statistics of the data would void
-        remedy = "scale them yourself, by numbers that are not computed from the data"
+    experiment, traits = federation.experiment, federation.method_traits
+    remedy = "scale them yourself"
+    if is_private(experiment):  # which statistics of the data would void
+        declare = "declare their range in a schema for a built-in model, or " if dataset.schema else ""
+        remedy = f"{declare}{remedy}, by numbers that are not computed from the data"
+    elif traits.gradients and not traits.own_data and not experiment.training.compute_loss:
+        own_loop = " and let training.fit minimise model.loss" if experiment.training.fit else ""
+        remedy = f"set data.standardise_targets = true{own_loop}, or {remedy}"
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
         f"targets of about size one; {remedy}"

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.scaling import Scalings
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.data.language.chat_format import Generate
@@ -75,6 +76,8 @@ class FlatModel:
         form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
         given_targets: Converts targets y[b, ...] back to the user's labels, if `training.fit` needs that.
         shared_weights: The source of the modules, if `make` loads a custom model of transformers or peft.
+        scaling: The scaling that the model carries; see `model_scaling.py`.
+        has_scaled_samples: Whether its samples have had the scaling of the inputs applied.
     """
 
     make: Callable[[], nn.Module]
@@ -100,6 +103,8 @@ class FlatModel:
     reach: GradientReach = field(default_factory=GradientReach)
     has_gradients: bool = True
     shared_weights: SharedWeights | None = None
+    scaling: Scalings = field(default_factory=Scalings)
+    has_scaled_samples: bool = False
 
     @lazy_property
     def skeleton(self) -> nn.Module:

@@ -9,7 +9,6 @@ import numpy as np
 
 from fedgen.evaluation import losses
 from fedgen.evaluation.losses import WeighedCrossEntropy
-from fedgen.evaluation.standardised_loss import StandardisedLoss
 from fedgen.models.base.flat_model import PerSample
 from fedgen.parameters import Array
 
@@ -72,15 +71,6 @@ def one_logit_cross_entropy(outputs: Array, targets: Array) -> tuple[Array, Arra
     return binary_cross_entropy(outputs, targets.reshape(outputs.shape).astype(np.float32))
 
 
-def standardised(
-    inner: Objective, mean: Array, deviation: Array, outputs: Array, targets: Array
-) -> tuple[Array, Array]:
-    """Return the values of `inner`, and its gradient on standardised numbers, as `StandardisedLoss` does."""
-    values, _ = inner(outputs, targets)
-    _, gradient = inner((outputs - mean) / deviation, (targets.reshape(outputs.shape) - mean) / deviation)
-    return values, gradient / deviation
-
-
 def _mean(values: Array) -> Array:
     means: Array = values.reshape(*values.shape[:2], -1).mean(-1)
     return means
@@ -104,6 +94,4 @@ OBJECTIVES: dict[PerSample, Objective] = {
 def objective_of(loss: PerSample) -> Objective | None:
     if isinstance(loss, WeighedCrossEntropy):
         return partial(weighted_entropy, np.array(loss.weights, np.float32), loss.smoothing)
-    if isinstance(loss, StandardisedLoss) and (inner := objective_of(loss.inner)):
-        return partial(standardised, inner, np.array(loss.mean, np.float32), np.array(loss.deviation, np.float32))
     return OBJECTIVES.get(loss)

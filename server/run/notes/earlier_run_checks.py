@@ -27,6 +27,7 @@ from fedgen.parameters import Array
 from fedgen.server.run.notes.baseline import better_generator, describe_gaussian_defeat
 from fedgen.server.run.notes.earlier_run import EarlierData, EarlierRun, opening_other_runs
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS
+from fedgen.settings.predicates import DENSE_MODELS
 
 RANGE_OVERLAP = 0.6
 """The intersection over union below which two ranges of values differ; that of 0 .. 1 and -1 .. 1 is 0.5."""
@@ -127,9 +128,13 @@ class _Comparison:
     def _input_range(self, data: EarlierData | None) -> Iterator[Problem]:
         dataset, preparation = self.federation.dataset, self.earlier.preparation
         remedy = "use its units and its data.standardise"
+        # Weights that a dense model carries or has loaded fit the data's own units, whatever either run scales.
+        is_dense = self.federation.experiment.model.name in DENSE_MODELS
+        is_converted = bool(get(preparation, "model_scaling.inputs") or (is_dense and preparation))
         if data is not None and data.dataset.x.is_floating_point() and dataset.x.is_floating_point():
-            yield from _other_range("it learned from inputs", _range_of(data.dataset.x), _range_of(dataset.x), remedy)
-        elif data is None and preparation and (preparation["scaling"] is None) != (dataset.scaling is None):
+            theirs, ours = (_range_of(each.x, each if is_converted else None) for each in (data.dataset, dataset))
+            yield from _other_range("it learned from inputs", theirs, ours, remedy)
+        elif preparation and not is_converted and (preparation["scaling"] is None) != (dataset.scaling is None):
             yield Problem(f"only one of the two runs standardises its inputs; {remedy}")
 
     def _other_norm(self) -> Iterator[Problem]:

@@ -67,7 +67,7 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     device = federation.learner.device
     loaded_x = dataset.test_x[raw.numbers].to(device)
     loaded_y = dataset.test_y[raw.numbers].to(device)
-    prepared_x = preparation.normalise(loaded_x)
+    prepared_x = preparation.normalise(federation.learner.model.in_own_units(loaded_x))
     # A second read differs if a transform draws from a generator without a seed.
     is_read_repeatable = torch.equal(loaded_x, dataset.test_x[raw.numbers].to(device))
     is_repeatable = is_read_repeatable and _is_repeatable(federation, module, prepared_x, loaded_y)
@@ -83,6 +83,7 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
     unused_folder = Path()  # computing outputs reads no file of the run
     trained = TrainedModel(module, preparation, unused_folder)
+    raw_x = raw_x.float() if preparation.model_scaling.inputs else raw_x
     return RawCheck(_compare_outputs(trained, raw_x, prepared_x), is_repeatable)
 
 

@@ -9,8 +9,8 @@ from torch import nn
 import fedgen
 from fedgen import Experiment
 from fedgen.federation import Federation
-from fedgen.federation.data.standardising import rule_for_inputs, rule_for_targets
 from fedgen.federation.notes.data_notes import large_targets_note
+from fedgen.federation.samples import load_dataset
 
 QUIET = {"runtime": {"backend": "serial"}, "tracking": {"report": False}}
 REGRESSION = {"name": "logistic", "loss": "mean_squared_error"}
@@ -83,12 +83,11 @@ def test_training_takes_the_steps_that_it_takes_on_targets_standardised_by_hand(
         {"model": {"name": nn.Linear(3, 1), "loss": "mean_squared_error"}},
         {"privacy": {"epsilon": 4.0}},
         {"privacy": {"release": "central"}},
-        {"privacy": {"sums": "secure"}},
     ],
 )
 def test_custom_models_and_private_runs_get_the_numbers_as_they_are(houses, tables):
-    experiment = experiment_of(houses[0], "price", **tables)
-    assert (rule_for_inputs(experiment), rule_for_targets(experiment)) == (False, False)
+    dataset = load_dataset(experiment_of(houses[0], "price", **tables)).dataset
+    assert (dataset.scaling, dataset.target_scaling) == (None, None)
 
 
 @pytest.mark.parametrize("label", ["dear", "price"])
@@ -110,8 +109,8 @@ def test_spsa_trains_on_standardised_targets_if_it_measures_its_rate(houses, tmp
     experiment = experiment_of(houses[0], "price", training={"method": "spsa"}, federation={"rounds": 60})
     result = run(experiment, tmp_path / "run")
     assert result.metrics["r_squared"] > 0.9
-    assert fedgen.load_experiment(result.folder / "resolved.toml").data.standardise_targets is True
-    assert not rule_for_targets(experiment.replace(training={"optimizer": {"lr": 1e-3}}))
+    assert fedgen.load_experiment(result.folder / "resolved.toml").data.standardise_targets == "model"
+    assert not load_dataset(experiment.replace(training={"optimizer": {"lr": 1e-3}})).dataset.target_scaling
 
 
 def test_a_private_run_is_not_advised_to_fit_statistics(houses):

@@ -10,6 +10,7 @@ from data_files import load, write
 
 from fedgen import Result
 from fedgen.basics.column_summary import lines
+from fedgen.federation.data.standardising import differs_in_size
 from fedgen.plugins.tables.drafting.draft import draft_schema
 from fedgen.server.cli import main
 
@@ -140,7 +141,7 @@ def test_a_table_is_standardised_where_its_columns_differ_in_size(
 ) -> None:
     rows = [f"{cells[row % len(cells)]},{('a', 'b', 'b')[row % 3]},{row % 2}" for row in range(60)]
     write(tmp_path, "table.csv", ["size,kind,label", *rows])
-    assert load(tmp_path, "table", label="label").differs_in_size == differ
+    assert differs_in_size(load(tmp_path, "table", label="label")) == differ
 
 
 def test_client_and_test_columns_are_distinguished(tmp_path: Path) -> None:

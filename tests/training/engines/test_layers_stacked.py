@@ -14,18 +14,19 @@ from hypothesis import strategies as st
 from torch import nn
 
 from fedgen.basics.scaling import Scaling
-from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, huber, one_logit_cross_entropy
-from fedgen.evaluation.standardised_loss import StandardisedLoss
+from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy
 from fedgen.models.base.flat_model import PerSample
-from fedgen.models.base.target_units import TargetUnits
-from fedgen.training.engines.stacked_losses import OBJECTIVES, objective_of
+from fedgen.models.base.target_units import TrainedTargetUnits
+from fedgen.training.engines.stacked_losses import OBJECTIVES
 from fedgen.training.layers import LAYERS, Draws
 
 IMAGE, VECTOR = (3, 6, 7), (5,)
 
 CASES: dict[type[nn.Module], list[tuple[Callable[[], nn.Module], tuple[int, ...]]]] = {
     nn.Linear: [(lambda: nn.Linear(5, 4), VECTOR), (lambda: nn.Linear(5, 4, bias=False), VECTOR)],
-    TargetUnits: [(lambda: TargetUnits(Scaling(torch.arange(5.0), torch.arange(1.0, 6))), VECTOR)],
+    TrainedTargetUnits: [
+        (lambda: TrainedTargetUnits(Scaling(torch.arange(5.0), torch.arange(1.0, 6)), torch.arange(2.0, 7)), VECTOR)
+    ],
     nn.ReLU: [(nn.ReLU, VECTOR), (nn.ReLU, IMAGE)],
     nn.Tanh: [(nn.Tanh, IMAGE)],
     nn.Flatten: [(nn.Flatten, IMAGE)],
@@ -109,14 +110,3 @@ def test_objective_is_the_loss_and_its_gradient(loss: PerSample, n: int, b: int,
     torch.testing.assert_close(
         torch.from_numpy(slope), torch.autograd.grad(expected.sum(), outputs)[0], rtol=1e-4, atol=1e-5
     )
-
-
-@given(seed=st.integers(0, 99))
-def test_the_objective_of_standardised_targets_is_the_loss_and_its_gradient(seed: int) -> None:
-    torch.manual_seed(seed)
-    loss = StandardisedLoss(huber, Scaling(torch.tensor([40.0, -3.0]), torch.tensor([8.0, 0.5])))
-    outputs, targets = (10 * torch.randn(2, 3, 2)).requires_grad_(), 10 * torch.randn(2, 3, 2)
-    losses, slope = objective_of(loss)(outputs.detach().numpy().copy(), targets.numpy())
-    expected = loss(outputs.flatten(0, 1), targets.flatten(0, 1))
-    close(losses.flatten(), expected)
-    close(slope, torch.autograd.grad(expected.sum(), outputs)[0])

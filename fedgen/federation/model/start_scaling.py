@@ -1,0 +1,67 @@
+"""Rewrites the first and the last layer of `model.weights`, so that a run with another scaling starts as they do."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from fedgen.basics.scaling import Scaling, Scalings
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.archive import without_prefix
+from fedgen.data.start_run import WeightsScaling, fits
+from fedgen.models.base.model_scaling import fold_into, linear_layers
+from fedgen.parameters import Tensors
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.predicates import DENSE_MODELS
+
+
+@dataclass(frozen=True)
+class Rescaling:
+    """The scalings to fold into the loaded `inputs` and `targets` layers; None where a layer stays."""
+
+    inputs: Scaling | None = None
+    targets: Scaling | None = None
+
+    @classmethod
+    def of(cls, experiment: Experiment, dataset: Dataset, has_gradients: bool) -> Rescaling:
+        """Compare the scaling of `model.weights` with that of this run on the data set."""
+        section, start = experiment.model, WeightsScaling.read(experiment.model.weights)
+        run = Scalings(dataset.scaling, dataset.target_scaling) | dataset.model_scaling
+        # A stored run with earlier weights must get the same frozen layers again, and the same start for its log.
+        is_overwritten = section.trained.name == "all" and has_gradients
+        is_dense = section.name in DENSE_MODELS and start.numbers is not None and (start.is_in_file or is_overwritten)
+        inputs = targets = None
+        if start.folded.inputs or (is_dense and dataset.is_standardised == (dataset.scaling is not None)):
+            inputs = _between(start.outer.inputs, run.inputs, dataset.input_shape)
+        if start.folded.targets and (run.targets or start.has_other_head(dataset)):
+            targets = start.folded.targets.inverse()  # the scaled weights stay, also under new statistics
+        elif is_dense and not start.has_other_head(dataset) and not (start.outer.targets and run.targets):
+            targets = start.outer.targets or (run.targets and run.targets.inverse())
+        return cls(inputs, targets)
+
+    def __call__(self, module: nn.Module, tensors: Tensors) -> None:
+        """Rewrite the layers of a module that has loaded these tensors. A new head is not among them."""
+        if not (self.inputs or self.targets):
+            return
+        state = module.state_dict()
+        shapes = {name: tensor.shape for name, tensor in without_prefix(tensors, state).items()}
+        layers = linear_layers(module)
+        in_file = [name for name in layers if f"{name}.weight" in shapes]
+        loaded = [name for name in in_file if shapes[f"{name}.weight"] == state[f"{name}.weight"].shape]
+        if self.inputs and layers[0] in loaded:
+            fold_into(module, layers[0], Scalings(inputs=self.inputs))
+        if self.targets and loaded and in_file[-1] in loaded:
+            fold_into(module, in_file[-1], Scalings(targets=self.targets))
+
+
+def _between(earlier: Scaling | None, now: Scaling | None, shape: tuple[int, ...]) -> Scaling | None:
+    """Return the scaling [features] that turns samples of this shape, scaled by `now`, into those of `earlier`."""
+    if earlier is None:
+        between = now and now.inverse()
+    elif not fits(earlier, shape) or (now and now.record() == earlier.record()):
+        return None
+    else:
+        between = earlier.after(now and now.inverse())
+    return between and Scaling(*(torch.broadcast_to(each, (1, *shape)).flatten() for each in vars(between).values()))

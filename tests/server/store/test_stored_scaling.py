@@ -1,0 +1,85 @@
+"""Runs, exports and pickled modules of version 0.10, whose scaling was outside the weights, keep their outputs."""
+
+import pickle
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from stored_runs import STORED
+from stored_scaling import CASES, experiment_of
+
+import fedgen
+
+HOME = STORED / "424ba8fc" / "scaling"
+OUTPUTS = dict(np.load(HOME / "outputs.npz"))
+X = torch.from_numpy(OUTPUTS["x"])
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(HOME, tmp_path, dirs_exist_ok=True)
+    for path in (*tmp_path.rglob("*.toml"), *tmp_path.rglob("environment.json"), *tmp_path.rglob("study.json")):
+        path.write_text(path.read_text().replace("/stored", str(tmp_path)))
+    return tmp_path
+
+
+def assert_gives(module, name):
+    np.testing.assert_allclose(module(X).detach(), OUTPUTS[name], rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_run_gives_the_same_outputs_and_resumes_as_in_the_release(case, home):
+    assert_gives(fedgen.Result.open(home / case).model(), case)
+    resumed = fedgen.resume(home / case, rounds=8, progress=False)
+    if case == "huber":
+        assert "the threshold of the loss was in standard deviations" in " ".join(resumed.warnings)
+    else:
+        assert_gives(resumed.model(), f"{case} resumed")
+
+
+@pytest.mark.parametrize("case", ["default_rate", "huber"])
+def test_an_unchanged_script_continues_a_run_at_its_rate(case, home):
+    resumed = fedgen.resume(home / case, experiment=experiment_of(home, case), rounds=8, progress=False)
+    training = fedgen.load_experiment(resumed.folder / "resolved.toml").training
+    assert (training.optimizer.params["lr"], training.schedule.name) == (0.1, "constant")
+
+
+@pytest.mark.parametrize("case", ["classes", "prices"])
+def test_a_pickled_module_gives_the_same_outputs(case):
+    assert_gives(pickle.loads((HOME / f"{case}.pickle").read_bytes()), case)
+
+
+@pytest.mark.extra
+def test_an_export_predicts_as_before_and_a_run_exports_again(home):
+    for export in home / "prices_export", fedgen.export(home / "prices", home / "again"):
+        values = fedgen.predict(export, home / "data" / "houses.csv").values
+        np.testing.assert_allclose(values[: len(X)].ravel(), OUTPUTS["prices"].ravel(), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("start", "data"),
+    [
+        ("classes", {}),
+        ("classes_export", {}),
+        ("prices", {}),
+        ("prices_export", {}),
+        ("written", {}),
+        ("prices", {"standardise": False, "standardise_targets": False}),
+        ("prices", {"standardise": True, "standardise_targets": True}),
+    ],
+)
+def test_a_new_run_starts_as_the_stored_function(start, data, home):
+    case = start.removesuffix("_export")
+    experiment = experiment_of(home, case.replace("written", "prices"), rounds=1)
+    experiment = experiment.replace(model={"weights": start}, data=data, training={"optimizer": {"lr": 1e-20}})
+    assert_gives(fedgen.run(experiment, home / "new", progress=False).model(), case)
+
+
+@pytest.mark.extra
+def test_a_stored_study_keeps_its_run_and_its_rate(home):
+    (stored,) = (home / "study" / "runs").iterdir()
+    study = fedgen.sweep(experiment_of(home, "default_rate"), seeds=2, out=home / "study", runs_at_once=1)
+    assert study.runs[0].folder == stored
+    assert fedgen.load_experiment(study.runs[1].folder / "resolved.toml").training.optimizer.params["lr"] == 0.1
