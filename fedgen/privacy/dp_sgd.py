@@ -16,7 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise, clipping_factors
-from fedgen.machine.random_generator import DeviceNoise, system_uniform
+from fedgen.machine.random_generator import DeviceNoise, isolated_rng, seed_rng, system_uniform
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
@@ -34,7 +34,8 @@ class PrivateSteps:
     gradient = (sum_s g_s min(1, clip / |g_s|) + multiplier clip z) / batch_size, s: each sample with probability `rate`
     The sum has the sensitivity `clip`. All clients share `rate` and `batch_size`, so no step reveals a sample count.
     With `repeatable`, batches and noise come from the task's seeds. `step_counts` logs each call of `train`.
-    Repeatable noise also depends on `training.block`.
+    Repeatable noise also depends on `training.block`. With `one_by_one`, each sample has a pass of its own, which
+    takes any module and has its own random numbers, such as for dropout. Otherwise vmap computes many at once.
 
     Source: M. Abadi et al., arXiv 1607.00133 (2016), algorithm 1, dividing by the expected batch size.
     """
@@ -44,6 +45,7 @@ class PrivateSteps:
     clip: float
     multiplier: float
     repeatable: bool
+    one_by_one: bool = False
     step_counts: list[int] = field(default_factory=list, compare=False, repr=False)
 
     def steps(self, epochs: int | None, steps: int | None) -> int:
@@ -75,7 +77,12 @@ class PrivateSteps:
                 # 2. Sum the clipped gradients, and add noise. All turns of a step are on the same samples, so the
                 # sensitivity of k turns together is sqrt(k) * clip.
                 drawn = randomness.draw_values(optimizer_step.objective, *mask.shape)
-                gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask, most)
+                batch = x, y, drawn
+                if self.one_by_one:
+                    seeds = randomness.draw_seeds(*mask.shape)
+                    gradients, losses = self._sum_one_by_one(task.model, optimizer_step, rows, batch, mask, seeds)
+                else:
+                    gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, batch, mask, most)
                 deviation = self.multiplier * self.clip * sqrt(len(task.optimizer_steps))
                 gradients = add_noise(gradients, deviation, randomness.normal(*gradients.shape))
                 gradients = (gradients / self.batch_size).to(rows)
@@ -113,6 +120,29 @@ class PrivateSteps:
                 gradients[here[0]] += sample_gradients.mul_(factors[..., None]).sum(1, dtype=torch.float64)
                 losses[here[0]] += (loss * mask[here]).sum(1)
                 del sample_gradients  # before the next ones are computed
+        return gradients, losses
+
+    def _sum_one_by_one(
+        self,
+        model: Model,
+        optimizer_step: OptimizerStep,
+        rows: Tensor,
+        batch: tuple[Tensor, ...],
+        mask: Tensor,
+        seeds: Tensor,
+    ) -> tuple[Tensor, Tensor]:
+        """Return what `_sum_clipped` does. seeds[n, b] are those of the module's random numbers for each sample."""
+        gradients = rows.new_zeros(len(rows), optimizer_step.size, dtype=torch.float64)
+        losses = rows.new_zeros(len(rows))
+        with isolated_rng():
+            for client, count in enumerate(mask.sum(1).tolist()):
+                compute = of_one_sample(model, optimizer_step.objective, rows[client])
+                for sample in range(count):
+                    seed_rng(int(seeds[client, sample]))
+                    gradient, loss = compute(*(value[client, sample, None] for value in batch))
+                    gradient.nan_to_num_(0.0, 0.0, 0.0)
+                    gradients[client] += gradient.mul_(clipping_factors(gradient, self.clip))
+                    losses[client] += loss
         return gradients, losses
 
 
@@ -168,6 +198,21 @@ def of_samples(model: Model, objective: TrainingObjective) -> Callable[..., tupl
     return compute
 
 
+def of_one_sample(model: Model, objective: TrainingObjective, row: Tensor) -> Callable[..., tuple[Tensor, Tensor]]:
+    """Return (x[1, ...], y[1], drawn[1, ...]) -> (gradient[p], loss) for the model row[d]."""
+    tensors = model.layout.view(row)
+    trained = {name: tensors[name].detach().requires_grad_() for name in objective.trained(model.layout)}
+    call = partial(model.forward, tensors | trained)
+
+    @torch.enable_grad()
+    def compute(x: Tensor, y: Tensor, drawn: Tensor) -> tuple[Tensor, Tensor]:
+        loss = objective.losses(call, x, model.copy_if_needed(y), drawn).sum()
+        parts = torch.autograd.grad(loss, [*trained.values()], materialize_grads=True)
+        return torch.cat([part.to_dense().flatten() for part in parts]), loss.detach()
+
+    return compute
+
+
 class _Randomness:
     """Draws random numbers from the system's entropy, or from seeds[n] if they must be repeatable."""
 
@@ -186,6 +231,10 @@ class _Randomness:
         if self._generators is None:
             return None
         return torch.stack([each.normal(*shape[1:]) for each in self._generators])
+
+    def draw_seeds(self, clients: int, width: int) -> Tensor:
+        """Return int64[n, b] on the host. Public seeds would tie a sample's dropout to its place among the others."""
+        return (on_host(self.uniform(clients, width, 2)).double() * 2**24).long() @ torch.tensor([2**24, 1])
 
     def draw_values(self, objective: TrainingObjective, clients: int, width: int) -> Tensor:
         """Return the random inputs [n, b, normals + uniforms] of the objective, which need not be secret."""

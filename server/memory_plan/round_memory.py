@@ -308,6 +308,8 @@ class WorkerMemory:
 
         The largest batch need not hold the most, because smaller ones leave room for more clients at once.
         """
+        if noisy.one_by_one:
+            return 1
         federation, learner = self.federation, self.federation.learner
         smallest, largest = int(federation.counts.min()), int(federation.counts.max())
         batches = self._cohort_clients * learner.trainer.noisy_steps * max(1, federation.experiment.federation.rounds)

@@ -24,10 +24,11 @@ from fedgen.privacy.release import PrivacyMechanism
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.features import ExperimentSetup
 from fedgen.settings.privacy_gaps import asks_for_epsilon
+from fedgen.settings.stored_parts import engines_with
 from fedgen.training.learner import Learner
 
 
-def with_dp_sgd(experiment: Experiment, learner: Learner, samples_per_client: float) -> Learner:
+def with_dp_sgd(experiment: Experiment, learner: Learner, engine: str, samples_per_client: float) -> Learner:
     """Add DP-SGD to the learner if the experiment asks for it."""
     privacy = experiment.privacy
     if not privacy.per_sample:
@@ -39,6 +40,7 @@ def with_dp_sgd(experiment: Experiment, learner: Learner, samples_per_client: fl
         clip=privacy.clip,
         multiplier=0.0,  # until `with_noise` sets it
         repeatable=privacy.noise == "repeatable",
+        one_by_one=engine in engines_with("one_by_one"),
     )
     return replace(learner, trainer=replace(learner.trainer, noisy=dp_sgd))
 

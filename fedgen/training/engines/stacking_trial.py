@@ -141,7 +141,7 @@ def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor, passes: int =
     with isolated_rng():
         seed_rng(model.seed)
         for _ in range(passes):
-            losses.append(_training_losses(model, module, x, y))
+            losses.append(training_losses(model, module, x, y))
             for weight in trained_of(module).values() if model.policy.is_checked else ():
                 weight.mul_(1 + 0.15 / passes).add_(0.003 / passes)
     return torch.stack(losses)
@@ -176,7 +176,7 @@ def draws_randomly(model: Model, x: Tensor, y: Tensor) -> bool:
     """Return whether training draws from torch's generator. NumPy's and Python's are refused, as none is reseeded."""
     with model.trial_module() as module, isolated_rng(), _watching_generators() as others:
         before = generator_state(x.device)
-        _training_losses(model, module, x, y)
+        training_losses(model, module, x, y)
         drawn = before != generator_state(x.device)
         if others():
             raise SettingError(
@@ -194,7 +194,7 @@ def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
     def works(count: int) -> bool:
         try:
             with model.trial_module() as module, isolated_rng(), _rejecting_nan(module, x.device):
-                return bool(_training_losses(model, module, x[:count], y[:count]).isfinite().all())
+                return bool(training_losses(model, module, x[:count], y[:count]).isfinite().all())
         except Exception:
             raise_if_bug()
             return False
@@ -220,7 +220,7 @@ def check_autocast(model: Model, x: Tensor, y: Tensor, precision: str) -> None:
     def find_failure(tried: str) -> str:
         try:
             with model.trial_module() as module, isolated_rng(), gpu_errors(), computing_in(tried, model.device):
-                _training_losses(model, module, x, y)
+                training_losses(model, module, x, y)
         except FedgenError:
             raise
         except Exception as error:
@@ -316,7 +316,8 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
     return torch.stack(each)[:, :2]
 
 
-def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+def training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    """Return the losses of x[s, ...] in a training pass, for one objective after another."""
     may_differentiate = model.policy.is_checked and model.has_gradients  # custom code may also test for this mode
     with torch.set_grad_enabled(may_differentiate):
         losses = [

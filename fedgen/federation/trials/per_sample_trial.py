@@ -1,0 +1,63 @@
+"""Decides how DP-SGD gets the gradient of each sample: for many at once with vmap, or in a pass for each."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts.dataset import Dataset
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.errors import SettingError
+from fedgen.federation.trials.model_checks import first_samples
+from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.model import Model
+from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.training.engines.choose import DIVIDES_BY_WEIGHT, shared_state, vmap_fails
+from fedgen.training.engines.stacking_trial import draws_randomly, training_losses
+
+
+def per_sample_engine(setting: str, model: Model, dataset: Dataset, precision: str) -> str:
+    """Return "vmap" or "sequential". Raises SettingError if a sample could act on more than its own gradient."""
+    x, y = first_samples(dataset, model)
+    with unfused_attention():
+        why_not_vmap = "it was not asked for" if setting == "sequential" else vmap_fails(model, x, y, precision)
+    if not why_not_vmap:
+        return "vmap"
+    # The mean over a sample's tokens or pixels is a loss of its own. A weight of its class would cancel out.
+    has_weighted_classes = getattr(model.loss, "weigh_batch", None) and y.dim() == 1
+    if reason := shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _mixes_samples(model, x, y)):
+        raise SettingError(
+            f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
+            "another one, or normalise with GroupNorm or LayerNorm"
+        )
+    if setting == "vmap":
+        raise SettingError(f"training.engine 'vmap' cannot train this model ({why_not_vmap}); use 'auto'")
+    return "sequential"
+
+
+def _mixes_samples(model: Model, x: Tensor, y: Tensor) -> str:
+    """Describe how the loss of a sample depends on the others of its batch, or return ""."""
+    if model.smallest_batch > 1:
+        return "it fails on a batch of one sample"
+    if not model.can_be_tried or len(x) < 2:
+        return ""
+    try:
+        # Batches of the same two samples have the same shapes, and so give the first one the same dropout.
+        pairs = [([0, 0, 0, -1], [0, -1, -1, -1])]
+        if not draws_randomly(model, x[:2], y[:2]):
+            pairs.append(([0], [*range(len(x))]))
+        for one, other in pairs:
+            if not torch.allclose(*(_first_loss(model, x[rows], y[rows]) for rows in (one, other)), 1e-4, 1e-5):
+                return "the loss of a sample depends on the rest of its batch"
+    except SettingError:
+        raise
+    except Exception:  # training reports a module that fails
+        raise_if_bug()
+    return ""
+
+
+def _first_loss(model: Model, x: Tensor, y: Tensor) -> Tensor:
+    """Return the first sample's loss in each objective."""
+    with model.trial_module() as module, isolated_rng():
+        seed_rng(model.seed)
+        return training_losses(model, module, x, y)[:: len(x)].nan_to_num()
