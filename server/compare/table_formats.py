@@ -17,12 +17,14 @@ from fedgen.server.formatting import align_columns, is_share, markdown, metric_l
 
 
 def format_estimate(metric: str, estimate: Estimate | None, spread: Spread = "deviation") -> str:
-    """Format a mean and its spread for display. Fractions are shown as percentages.
+    """Format a mean and its spread for display. Both have the same decimals, and fractions are percentages.
 
     >>> format_estimate("accuracy", Estimate((0.8, 0.82), 0.81, 0.80, 0.82))
     '81.00 ± 1.00'
     >>> format_estimate("loss", Estimate((1.25,), 1.25, 1.25, 1.25))
     '1.25'
+    >>> format_estimate("r_squared", Estimate((0.32, 0.48), 0.402, 0.32027, 0.48373))
+    '0.4020 ± 0.0817'
     """
     if estimate is None:
         return "-"
@@ -32,9 +34,17 @@ def format_estimate(metric: str, estimate: Estimate | None, spread: Spread = "de
     form = ".2f" if is_share(metric) else ".0f" if is_large_cost else ".4g"
     if len(estimate.values) == 1:
         return f"{mean:{form}}"
+    if form == ".4g":
+        form = _four_digits(max(abs(mean), high - mean))
     if spread == "deviation":
         return f"{mean:{form}} ± {high - mean:{form}}"
     return f"{mean:{form}} [{low:{form}}, {high:{form}}]"
+
+
+def _four_digits(size: float) -> str:
+    """Return a format with fixed decimals that gives a number of this size four significant digits."""
+    exponent = int(f"{size:.3e}".partition("e")[2] or 0)
+    return f".{max(0, 3 - exponent)}f" if -4 <= exponent < 6 else ".3e"
 
 
 def heads(table: RunTable) -> list[str]:
