@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
-from fedgen.server.compare.differences import UNSET
+from fedgen.server.compare.differences import UNSET, is_within
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import label_of, named_value
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
@@ -116,7 +116,7 @@ def auto_rule_notes(table: RunTable) -> list[str]:
             rows_by_meaning.setdefault(meaning, []).append(row)
     if len(rows_by_meaning) == 1:
         return [f"The rule auto is {meaning}." for meaning in rows_by_meaning]
-    return [f"In {_name_rows(table, rows)} the rule auto is {meaning}." for meaning, rows in rows_by_meaning.items()]
+    return [f"In {name_rows(table, rows)} the rule auto is {meaning}." for meaning, rows in rows_by_meaning.items()]
 
 
 def automatic_value_notes(table: RunTable) -> list[str]:
@@ -128,7 +128,7 @@ def automatic_value_notes(table: RunTable) -> list[str]:
             values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic)
             if value := " or ".join(dict.fromkeys(filter(None, values))):
                 rows_by_value.setdefault(value, []).append(row)
-    return [f"In {_name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
+    return [f"In {name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
 
 
 def _describe_automatic(run: Run, key: str) -> str:
@@ -178,7 +178,7 @@ def outnumbered_notes(table: RunTable) -> list[str]:
     worst = max(excesses, key=lambda excess: excess.most - excess.f)
     rounds = format_count(max(excess.rounds for excess in excesses), "round")
     return [
-        f"In {_name_rows(table, rows)} more {who} were Byzantine than {worst.name_of_f}, up to {worst.most} where "
+        f"In {name_rows(table, rows)} more {who} were Byzantine than {worst.name_of_f}, up to {worst.most} where "
         f"f = {worst.f}, in at most {rounds} of a run: the rule gives no guarantee there."
     ]
 
@@ -186,13 +186,13 @@ def outnumbered_notes(table: RunTable) -> list[str]:
 def rejection_notes(table: RunTable) -> list[str]:
     """Name the rows in which updates of honest clients were rejected, as some formats have no column of remarks."""
     rows = [row for row in table.rows if any(run.honest_rejected for run in row.runs)]
-    return [f"In {_name_rows(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
+    return [f"In {name_rows(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
 
 
 def mixture_notes(table: RunTable) -> list[str]:
     """Name the rows that average runs of different data or code, and what differs in that code."""
     rows_by_mixture = group_by(table.rows, _mixture_with_details)
-    return [f"In {_name_rows(table, rows)} the runs had {text}." for text, rows in rows_by_mixture.items() if text]
+    return [f"In {name_rows(table, rows)} the runs had {text}." for text, rows in rows_by_mixture.items() if text]
 
 
 def _mixture_with_details(row: Row) -> str:
@@ -231,7 +231,7 @@ def early_stop_notes(table: RunTable) -> list[str]:
     if not rows:
         return []
     rounds = describe_rounds([run for run in table.runs if run.ended_early])
-    return [f"In {_name_rows(table, rows)} training ended early, after {rounds}."]
+    return [f"In {name_rows(table, rows)} training ended early, after {rounds}."]
 
 
 def direction_notes(table: RunTable) -> list[str]:
@@ -242,25 +242,34 @@ def direction_notes(table: RunTable) -> list[str]:
     return [f"Rankings assume that higher is better for {join_words(unknown)}, as lower_is_better is not declared."]
 
 
-def _name_rows(table: RunTable, rows: list[Row]) -> str:
+def name_rows(table: RunTable, rows: list[Row]) -> str:
     """Name some rows of the table for use in a sentence."""
     if len(rows) == len(table.rows):
         return "every row"
     if setting := _common_setting(table, rows):
         return f"the runs with {setting},"
-    names = [", ".join(map(named_value, table.heads.values(), row.names)) for row in rows]
+    keys = _naming_keys(table)
+    names = [", ".join(named_value(table.heads[key], row.runs[0].names[key]) for key in keys) for row in rows]
     if len(names) > MAX_NAMED_ROWS + 1:
         names[MAX_NAMED_ROWS:] = [f"and {len(names) - MAX_NAMED_ROWS} others"]
     return f"{len(rows)} of {len(table.rows)} rows ({'; '.join(names)})"
 
 
+def _naming_keys(table: RunTable) -> list[str]:
+    """Return the settings that name the rows. The tuned ones are results, and a paper's table does not show them."""
+    tuned = table.choice.over if table.choice else ()
+    keys = [key for key in table.heads if not is_within(key, *tuned)]
+    names = {tuple(row.runs[0].names[key] for key in keys) for row in table.rows}
+    return keys if len(names) == len(table.rows) else [*table.heads]
+
+
 def _common_setting(table: RunTable, rows: list[Row]) -> str:
     """Name the values of one setting that exactly these rows have, or return "" if there is no such setting."""
-    for position, head in enumerate(table.heads.values()):
-        values = dict.fromkeys(row.names[position] for row in rows)
-        rows_with_values = [row for row in table.rows if row.names[position] in values]
+    for key in sorted(_naming_keys(table), key=lambda key: key.endswith(".lr")):  # a rate may only accompany a rule
+        values = dict.fromkeys(row.runs[0].names[key] for row in rows)
+        rows_with_values = [row for row in table.rows if row.runs[0].names[key] in values]
         if len(rows_with_values) == len(rows) and len(values) < len(rows):
-            return join_words(named_value(head, value) for value in values)
+            return join_words(named_value(table.heads[key], value) for value in values)
     return ""
 
 

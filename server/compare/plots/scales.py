@@ -205,6 +205,10 @@ def _describe_values(table: RunTable, key: str, shown: Sequence[Scale]) -> str:
         for value, rows in group_by(concerned, lambda row: row.runs[0].names[key]).items()
     }
     usual = max(cases, key=lambda value: len(cases[value]))
+    if len(concerned) < len(table.rows):  # the other rows have no such setting
+        return (
+            f"{upper_first(table.heads[key])}: {'; '.join(f'{each} for {join_words(cases[each])}' for each in cases)}."
+        )
     exceptions = "".join(f"{value} for {join_words(cases[value])}; " for value in cases if value != usual)
     return f"{upper_first(table.heads[key])}: {exceptions}otherwise {usual}."
 

@@ -33,6 +33,7 @@ MAX_NAMED = 4
 
 TIED, AT_END = "The best candidates tie", "A chosen value is at an end of its grid"
 FAILED = "A candidate with a failed seed was left out"
+FEWER = "Fewer candidates were tried"
 
 
 class ChoiceText:
@@ -76,7 +77,7 @@ class ChoiceText:
         return [*sentences[:MAX_SENTENCES], f"... and {omitted} on what could not be compared.", *self.weaknesses()]
 
     def weaknesses(self) -> list[str]:
-        """Return one sentence each on all ties, failed candidates and values at an end of their grid, if any."""
+        """Return one sentence each on all ties, failed or missing candidates, and values at an end of their grid."""
         conditions = defaultdict[str, list[str]](list)
         for comparison in self._comparisons:
             if self._on_ties(comparison):
@@ -85,6 +86,8 @@ class ChoiceText:
                 conditions[FAILED].append(self._condition(comparison))
             if self._on_ends(comparison):
                 conditions[AT_END].append(self._condition(comparison))
+            if self._on_fewer_candidates(comparison):
+                conditions[FEWER].append(self._condition(comparison))
         return [f"{clause}{_name_conditions(names, len(self._comparisons))}." for clause, names in conditions.items()]
 
     def _name(self, candidate: Candidate) -> str:

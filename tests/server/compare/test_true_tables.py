@@ -1,6 +1,8 @@
 """A study's table says only what is true of its rows, and can be shared as it is."""
 
+import re
 from dataclasses import replace
+from itertools import product
 
 import pytest
 from labelled_runs import run_of
@@ -8,6 +10,7 @@ from labelled_runs import run_of
 from fedgen.basics.notes import Topic
 from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.runs import with_settings
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import estimate, table_of
 from fedgen.server.compare.table_formats import format_estimate
 
@@ -48,3 +51,28 @@ def test_a_cell_with_a_diverged_run_is_not_ranked_and_counts_them():
 )
 def test_a_mean_and_its_deviation_have_the_same_decimals(values, text):
     assert format_estimate("loss", estimate(values, "deviation")) == text
+
+
+def test_the_caption_counts_the_rows_without_attackers():
+    attacked = {"byzantine": {"clients": 1, "attack": {"name": "sign_flip"}}}
+    assert "0 or 1 attacker." in paper([labelled("honest", 50), labelled("attacked", 40, **attacked)])
+    assert "0 or" not in paper([labelled("a", 50, **attacked), labelled("b", 40, **attacked)])
+
+
+def test_the_caption_ties_f_to_the_rule_and_not_to_its_tuned_rate():
+    runs = []
+    for place, (rule, attack, lr) in enumerate(product(["mean", "median"], ["alie", "ipm"], [0.05, 0.2])):
+        tables = {"aggregation": {"rule": {"name": rule}, "f": 2 * (rule == "median")}}
+        tables["byzantine"] = {"clients": 2, "attack": {"name": attack}}
+        run = run_of(place + 50 * ((rule == "median") == (lr == 0.05)), {"optimizer": {"lr": lr}}, **tables)
+        runs.append(replace(run, automatic=frozenset({"aggregation.f"})))
+    text = as_paper_table(table_of(choice_of(with_settings(runs), "validation_accuracy", ["training.optimizer.lr"])))
+    assert re.search(r"In the runs with [\w ]*median, f = 2", text)
+
+
+def test_the_caption_says_which_rows_share_weights_and_that_some_have_fewer_seeds():
+    runs = [labelled("a", 50, 0), labelled("a", 51, 1), labelled("b", 40, 0)]
+    runs[:2] = [replace(run, initial_weights="same") for run in runs[:2]]
+    text = paper(runs)
+    assert "over up to 2 seeds" in text
+    assert re.search(r"In 1 of 2 rows \(.*a\) seeds share", text)
