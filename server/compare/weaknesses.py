@@ -27,6 +27,8 @@ def describe_scoring(runs: Sequence[Run], metrics: Sequence[str]) -> list[str]:
         scored = own if is_personalised or is_gossip else "The global model is scored on each client's own test set"
         means = [in_words(str(name)) for name in names if name.statistic == "client"]
         sentences.append(f"{scored}, and {means[0]} is the unweighted mean." if means else f"{scored}.")
+        if any(run.is_usable and not any(MetricName.of(name).of_clients for name in run.metrics) for run in runs):
+            sentences.append("A row whose clients have no test sets of their own has a dash there.")
     on_common_test_set = [str(name) for name in names if not name.statistic.startswith("client")]
     common = [name for name in on_common_test_set if any(name in run.points for run in runs)]
     if common and is_personalised:

@@ -76,3 +76,11 @@ def test_the_caption_says_which_rows_share_weights_and_that_some_have_fewer_seed
     text = paper(runs)
     assert "over up to 2 seeds" in text
     assert re.search(r"In 1 of 2 rows \(.*a\) seeds share", text)
+
+
+def test_a_pooled_baseline_has_a_number_beside_local_training():
+    local = labelled("local", 49, training={"method": {"name": "local"}})
+    local = replace(local, metrics={**local.metrics, "client_accuracy": 0.86})
+    text = paper([local, labelled("pooled", 90)])
+    assert line_of(text, "local") == r"local & 86.00 & 49.00 \\"
+    assert line_of(text, "pooled") == r"pooled & - & \textbf{90.00} \\"
