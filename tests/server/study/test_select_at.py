@@ -15,6 +15,7 @@ from fedgen import Experiment, Study, sweep
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.server.cli import main
+from fedgen.server.study.planning.overrides import override_sweep
 from fedgen.server.study.planning.plan import PlannedRun, count_executed_runs, plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
@@ -161,3 +162,23 @@ def test_settings_that_follow_the_place_share_a_winner(
 def test_a_place_that_cannot_decide_is_refused(at: dict[str, Any], keys: dict[str, Any], message: str) -> None:
     with pytest.raises(SettingError, match=message):
         plan(at, grid={ATTACK: ATTACKS}, **keys)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "at"),
+    [
+        (ATTACK, "sign_flip", {ATTACK: "alie"}),
+        (f"{ATTACK}.name", "sign_flip", {"attack": "alie"}),
+        (ATTACK, "alie", {ATTACK: ATTACKS}),
+        (SEED, 1, {"seed": 0}),
+    ],
+)
+def test_one_value_from_the_command_does_not_move_the_tuning(key: str, value: object, at: dict[str, Any]) -> None:
+    tables = {"sweep": {"grid": {ATTACK: ATTACKS, LR: [0.1, 1.0]}, "seeds": 2, "select": {"over": [LR], "at": at}}}
+    with pytest.raises(SettingError, match=rf"--set {key}={value}: sweep\.select\.at"):
+        override_sweep(tables, {key: [value]})
+
+
+def test_the_command_may_fix_the_value_of_the_tuning() -> None:
+    tables = {"sweep": {"grid": {ATTACK: ATTACKS, LR: [0.1, 1.0]}, "seeds": 2, "select": SELECT}}
+    assert override_sweep(tables, {ATTACK: ["alie"], RULE: ["median"]})["sweep"]["select"]["at"] == {SEED: 0}

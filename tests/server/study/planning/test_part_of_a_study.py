@@ -109,15 +109,15 @@ def test_one_value_wins_over_when(conditional: dict[str, Any], given: dict[str, 
     assert (optimizer.name, optimizer.params["lr"]) == expected
 
 
-def test_a_seed_wins_over_the_seeds_and_the_place_of_a_selection() -> None:
+def test_a_seed_wins_over_the_seeds_if_it_is_the_place_of_the_selection() -> None:
     table = {"seeds": 3, "grid": {MU: [0.0, 0.1]}, "select": {"over": [MU], "at": {"seed": 0}}}
-    assert [each.experiment.seed for each in experiments(table, {"experiment.seed": [7]})] == [7, 7]
+    assert [each.experiment.seed for each in experiments(table, {"experiment.seed": [0]})] == [0, 0]
 
 
 def test_the_place_of_a_selection_takes_the_end_of_a_key() -> None:
     table = {"grid": {MU: [0.0, 0.1], LR: [0.1, 0.2]}, "select": {"over": [MU], "at": {"lr": 0.2}}}
     assert parse_sweep(table, "file").select.at == {LR: [0.2]}
-    assert len(experiments(table, {LR: [0.3]})) == 2
+    assert len(experiments(table, {LR: [0.2]})) == 2
 
 
 def test_several_values_leave_when_in_force_with_a_note(file: str, capsys: pytest.CaptureFixture[str]) -> None:
