@@ -6,13 +6,17 @@ from collections.abc import Hashable, Sequence
 
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import FedgenError, SettingError
+from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.samples import reusing_data
 from fedgen.server.compare.differences import SEED, as_hashable, result_affecting_settings
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.run_warnings import group_warnings
+from fedgen.server.compare.selection.choose import check_reported
+from fedgen.server.metric_directions import directions
 from fedgen.server.run.check import check_device, trial_federation
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.selection_metric import has_custom_metrics
 
 MAX_FAILURES = 5
 """The check ends after so many invalid cases, as each may have waited for the same data."""
@@ -32,8 +36,12 @@ def _case_of(run: PlannedRun) -> Hashable:
     return as_hashable(settings | dict.fromkeys([SEED, *rates]))
 
 
-def check_cases(cases: Sequence[PlannedRun], search_path: tuple[str, ...]) -> None:
-    """Build the data, model and components of each case, and show each warning once. Raises SettingError."""
+def check_cases(cases: Sequence[PlannedRun], search_path: tuple[str, ...], select_on: str | None = None) -> None:
+    """Build the data, model and components of each case, and show each warning once.
+
+    Raises SettingError for invalid cases, and if none has the metric `select_on`.
+    """
+    metrics = set[str]()
     failures: list[tuple[str, str]] = []
     warnings: list[tuple[str, WarningNote]] = []
     with reusing_data():
@@ -41,6 +49,7 @@ def check_cases(cases: Sequence[PlannedRun], search_path: tuple[str, ...]) -> No
             try:
                 with trial_federation(run.experiment, search_path) as (federation, deployment):
                     notes = [*deployment.notes(federation), *deployment.loop(run.experiment).dry_run(federation)]
+                    metrics.update(directions(federation))
                 check_device(federation.experiment)
                 warnings += [(run.name, note) for note in notes if isinstance(note, WarningNote)]
             except FedgenError as error:
@@ -51,3 +60,11 @@ def check_cases(cases: Sequence[PlannedRun], search_path: tuple[str, ...]) -> No
     if failures:
         first_runs = {error: pairs[0][1] for error, pairs in group_by(failures, lambda pair: pair[0]).items()}
         raise SettingError("\n".join(f"{error} (in the run {name})" for error, name in first_runs.items()))
+    if select_on and not any(map(_only_a_run_can_tell, cases)):
+        check_reported(select_on, metrics)
+
+
+def _only_a_run_can_tell(run: PlannedRun) -> bool:
+    """Return whether custom code names the metrics, and the check has not called it with the real model or app."""
+    experiment = run.experiment
+    return has_custom_metrics(experiment) and (is_pretrained(experiment.model) or experiment.data.dataset.name == "app")

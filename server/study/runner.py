@@ -33,7 +33,7 @@ from fedgen.server.study.execution.concurrency import (
     names_cluster,
     size_of_job,
 )
-from fedgen.server.study.execution.messages import Ended, RunMessage, RunWarning
+from fedgen.server.study.execution.messages import Ended, Progress, RunMessage, RunWarning
 from fedgen.server.study.execution.preloading import importing_in_background
 from fedgen.server.study.execution.process_loop import RunJob
 from fedgen.server.study.execution.project import StudyProject
@@ -45,6 +45,7 @@ from fedgen.server.study.progress import show_message
 from fedgen.server.study.reuse.earlier_runs import begun_folders, is_done, was_continued, with_rounds
 from fedgen.server.study.reuse.hub_revisions import HubRevisions
 from fedgen.server.study.reuse.index import with_final_runs, without_waiting_runs
+from fedgen.server.study.selection_metric import SelectionMetric
 from fedgen.server.study.study import Study
 from fedgen.settings.experiment import with_reading_day, with_values
 
@@ -117,6 +118,12 @@ class StudyRunner:
             count_executed_runs(runs), is_tuned=index.select is not None, has_attacks=has_attacks
         )
         self._hub_revisions = HubRevisions(index, runs)
+        self._metric = SelectionMetric(index.select["on"], runs, index.folder) if index.select else None
+
+    def check_selection(self) -> None:
+        """Raise SettingError if it is known before the first run that none will have the metric of `select.on`."""
+        if self._metric:
+            self._metric.check_before_runs(self.options.search_path)
 
     @lazy_property
     def project(self) -> StudyProject:
@@ -189,7 +196,7 @@ class StudyRunner:
         limiting_run = gpu_runs[0] if gpu_runs else runs[0]  # if any run needs a GPU, the GPUs set the limit
         at_once = count_concurrent_runs(self.options.runs_at_once, limiting_run.experiment, len(pending))
         self.project.pickle_objects([run.experiment for run in pending])
-        jobs = [self._build_job(run) for run in pending]
+        jobs = [self._build_job(run) for run in (self._metric.in_order(pending) if self._metric else pending)]
         log_file = self.index.folder / file_names.PRINTED
         with RunPool(jobs, at_once, log_file, self._receive) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_run.experiment):
@@ -200,11 +207,16 @@ class StudyRunner:
             self.view.begin(title, str(self.index.folder), len(runs), done_count, at_once)
             with importing_in_background():  # the plotting libraries, which the results need
                 pool.run(self.interrupt)
+        if self._metric:
+            self._metric.check()
 
     def _receive(self, message: RunMessage) -> None:
         """Show a message at once, unless it is a warning. Those are collected, as many runs may have the same."""
         if isinstance(message, Ended):
             check_owner(self.index.folder)
+        if self._metric and isinstance(message, Progress | Ended):
+            self._metric.read(message.name)
+            self.interrupt.requested |= self._metric.is_missing
         if isinstance(message, Ended) and message.state == "refused":
             self.refused[message.name] = message.message
         if isinstance(message, RunWarning):

@@ -52,11 +52,7 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str], study: Index 
     """
     if problem := why_metric_cannot_select(on):
         raise SettingError(f"select: {problem}")
-    known = dict.fromkeys(name for run in runs for name in run.directions)
-    if on not in known:
-        raise SettingError(
-            f"select: {on} is not a metric by which these runs can be selected; {suggest(on, list(known))}"
-        )
+    check_reported(on, {name for run in runs for name in run.directions})
     if study and study.select and study.roles:
         at = study.select["at"]
         positions = ranks_by_appearance(study.roles)  # tables follow the sweep, whichever runs were trials
@@ -76,6 +72,17 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str], study: Index 
         weaknesses=tuple(text.weaknesses()),
         winners=frozenset(comparison.winner.number for comparison in comparisons if comparison.winner),
     )
+
+
+def check_reported(on: str, known: Collection[str]) -> None:
+    """Raise SettingError unless `on` is among the `known` metrics, which are those that declare their direction."""
+    if on in known:
+        return
+    usable = [name for name in known if not why_metric_cannot_select(name)]
+    remedy = "they have no validation samples, so set data.validation"
+    if usable:
+        remedy = f"{suggest(on, usable)} (model.metrics adds others, and a custom one must declare lower_is_better)"
+    raise SettingError(f"select: {on} is not a metric by which these runs can be selected; {remedy}")
 
 
 def _roles_of(run: Run, study: Index) -> list[Role]:
