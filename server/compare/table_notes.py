@@ -21,6 +21,7 @@ from fedgen.server.compare.requested_settings import BOUND, RATE
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
+from fedgen.server.compare.shared_errors import without_cells
 from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.formatting import (
@@ -303,8 +304,9 @@ def left_out(table: RunTable) -> str:
 
 
 def reason_of(run: Run) -> str:
-    """Return why a run has no result, on one line and without the resume command."""
-    text = " ".join(printable(re.split(r"; `fedgen(?: resume|\.run)", run.message)[0]).split())
+    """Return why a run has no result, on one line and without the resume command or any cell of the data."""
+    message = re.split(r"; `fedgen(?: resume|\.run)", run.message)[0]
+    text = " ".join(printable(without_cells(message)).split())
     return text if len(text) <= 300 else f"{text[:300]} ..."
 
 

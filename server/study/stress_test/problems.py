@@ -18,6 +18,7 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
+from fedgen.server.compare.shared_errors import without_cells
 from fedgen.server.compare.stress_test.criteria import TOLERATED_POINTS, TOLERATED_SKIPS
 from fedgen.server.formatting import format_count, human_metric
 from fedgen.server.study.stress_test.flower_app import find_failure_reason
@@ -93,5 +94,5 @@ def _has_learned_nothing(run: Run) -> bool:
 
 
 def _as_clause(message: str) -> str:
-    """Put a message on one line, without its full stop."""
-    return " ".join(message.split()).rstrip(".")
+    """Put a message on one line, without its full stop or any cell of the data."""
+    return " ".join(without_cells(message).split()).rstrip(".")

@@ -12,7 +12,7 @@ from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.runs import with_settings
 from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import estimate, table_of
-from fedgen.server.compare.table_formats import format_estimate
+from fedgen.server.compare.table_formats import FORMATS, format_estimate, runs_as_csv
 
 
 def paper(runs, **options):
@@ -84,3 +84,24 @@ def test_a_pooled_baseline_has_a_number_beside_local_training():
     text = paper([local, labelled("pooled", 90)])
     assert line_of(text, "local") == r"local & 86.00 & 49.00 \\"
     assert line_of(text, "pooled") == r"pooled & - & \textbf{90.00} \\"
+
+
+@pytest.mark.parametrize(
+    ("message", "kept"),
+    [
+        ("a.csv, line 9: column 'x' has 'secret', and numbers\nb.csv, line 2: column 'y' has 'secret'", "column 'x'"),
+        ("a.csv, line 9: the byte 0xfc after 'secret' is not UTF-8; save it as UTF-8", "a.csv, line 9"),
+        ("a.csv, line 0, looks like the rows below it (secret, 3); expected names", "a.csv, line 0"),
+        ("a.csv has no column 'age'; choose from secret, 3", "no column 'age'"),
+        ("data.dataset: column 'ward' is 'secret' in 20 of 40 test rows", "column 'ward'"),
+        ("a.csv, column 'y': test samples have the label 'secret'", "column 'y'"),
+        ("data.dataset 'm:load' could not be loaded (ValueError: bad cell secret)", "(ValueError)"),
+        ("round 3: client 2 raised KeyError: 'secret'", "KeyError"),
+        ("aggregation.rule 'krum' needs 5 clients", "aggregation.rule 'krum' needs 5 clients"),
+    ],
+)
+def test_no_format_quotes_a_cell_from_an_error(message, kept):
+    refused = replace(labelled("b", 0), state="refused", message=message, metrics={}, points={})
+    table = table_of(with_settings([labelled("a", 50), refused]))
+    assert kept in runs_as_csv(table)
+    assert not any("secret" in write(table) for write in (*FORMATS.values(), runs_as_csv, as_paper_table))
