@@ -59,6 +59,7 @@ Statistic = Literal[
     "mean",
     "mean_model",
     "p10",
+    "p90",
     "worst",
     "client",
     "client_sample_weighted",

@@ -75,6 +75,7 @@ def environment(contents: Contents) -> Table:
 
 def metrics_line(contents: Contents) -> Contents:
     """Migrate a line of metrics.jsonl. In format 0, a round was evaluated if it has a held-out metric."""
+    contents = _with_true_percentiles(contents)
     if {"version", "evaluated"} & contents.keys() or not isinstance(contents.get("metrics"), Mapping):
         return contents
     evaluated = any(MetricName.of(name).split != "train" for name in contents["metrics"])
@@ -90,7 +91,41 @@ def event(contents: Table) -> Table:
 
 def result(contents: Contents) -> Contents:
     """Migrate result.json. Format 0 has no best round."""
-    return {"best": None, **contents}
+    best = contents.get("best")
+    return {
+        **_with_true_percentiles(contents),
+        "best": _with_true_percentiles(best) if isinstance(best, dict) else best,
+    }
+
+
+def _with_true_percentiles(contents: Contents) -> Contents:
+    """Rename the percentiles of errors, which versions up to 0.10 counted from the worst. Their values show that.
+
+    >>> _with_true_percentiles({"metrics": {"client_p10_error": 9.0, "client_p90_error": 2.0}})
+    {'metrics': {'client_p90_error': 9.0, 'client_p10_error': 2.0}}
+    >>> _with_true_percentiles({"metrics": {"error": 4.0, "p10_error": 8.0, "worst_error": 9.0}})
+    {'metrics': {'error': 4.0, 'p90_error': 8.0, 'worst_error': 9.0}}
+    """
+    migrated = {}
+    for key in ("metrics", "saved_metrics", "initial_metrics"):
+        if isinstance(metrics := contents.get(key), dict) and (names := _true_percentile_names(metrics)):
+            migrated[key] = {names.get(name, name): value for name, value in metrics.items()}
+    return {**contents, **migrated} if migrated else contents
+
+
+def _true_percentile_names(metrics: Contents) -> dict[str, str]:
+    def exceeds(one: MetricName, other: MetricName) -> bool:
+        high, low = metrics.get(str(one)), metrics.get(str(other))
+        return isinstance(high, float) and isinstance(low, float) and high - low > 1e-6 * abs(high)
+
+    names = {}
+    for name in (MetricName.of(each) for each in metrics if "p10_" in each):
+        if name.statistic == "client_p10" and exceeds(name, p90 := name.over("client_p90")):
+            names |= {str(name): str(p90), str(p90): str(name)}
+        is_alone = name.statistic == "p10" and str(name.over("p90")) not in metrics
+        if is_alone and exceeds(name.over("worst"), name.over("mean")):
+            names[str(name)] = str(name.over("p90"))
+    return names
 
 
 def privacy(contents: Contents, resolved: Contents) -> Table:

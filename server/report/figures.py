@@ -169,6 +169,7 @@ OF_CLIENTS: Mapping[Statistic, str] = {
 
 OF_PEERS: Mapping[Statistic, str] = {
     "p10": "10th percentile",
+    "p90": "90th percentile",
     "worst": "worst peer",
     "mean_model": "mean model",
     "client": "clients' own models",

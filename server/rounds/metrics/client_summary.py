@@ -49,13 +49,13 @@ def summarise_clients(
 
 
 def _describe_spread(name: str, values: Tensor, lower_is_better: bool) -> Metrics:
-    """Return the statistics of the clients' values[n] besides their means. Percentiles count from the worst."""
+    """Return the statistics of the clients' values[n] besides their means."""
     sign = -1 if lower_is_better else 1
     worst_first = (sign * values).sort().values
     statistics: dict[Statistic, Tensor] = {
-        "client_p10": sign * worst_first.quantile(0.1),
-        "client_median": sign * worst_first.quantile(0.5),
-        "client_p90": sign * worst_first.quantile(0.9),
+        "client_p10": values.quantile(0.1),
+        "client_median": values.quantile(0.5),
+        "client_p90": values.quantile(0.9),
         "client_worst_tenth": sign * worst_first[: ceil(len(values) / 10)].mean(),
         "client_deviation": values.std(correction=0),
     }

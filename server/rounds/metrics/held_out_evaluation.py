@@ -180,7 +180,7 @@ def _choose_peers_per_task(models: Tensor, sample_count: int) -> int:
 
 
 def average_over_peers(session: Session, by_peer: Tensors, peers: Tensor) -> Metrics:
-    """Average {metric: [N]} over these peers. Add the 10th percentile and the worst, if the direction is known."""
+    """Average {metric: [N]} over these peers. If the direction is known, add the worst and the percentiles."""
     lower_is_better = directions(session.federation)
     metrics: dict[str, float] = {}
     for name, values in by_peer.items():
@@ -195,6 +195,8 @@ def average_over_peers(session: Session, by_peer: Tensors, peers: Tensor) -> Met
             p10_name, worst_name = further_names
             sign = -1 if lower_is_better[name] else 1
             scores = sign * counted_values  # a higher score is always better
-            metrics[p10_name] = sign * float(scores.quantile(0.1))
+            metrics[p10_name] = float(counted_values.quantile(0.1))
+            if lower_is_better[name]:
+                metrics[str(MetricName.of(name).over("p90"))] = float(counted_values.quantile(0.9))
             metrics[worst_name] = sign * float(scores.min())
     return {**with_domain_means(session.federation.evaluations, metrics)}
