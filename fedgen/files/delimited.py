@@ -211,9 +211,9 @@ def has_spare_lines(text: str) -> bool:
 
 
 def _without_spare_lines(rows: Sequence[Row], doubled: bool, spare: bool | None) -> list[Row]:
-    """Drop trailing empty lines, and spacer lines, which `spare` declares or doubled line ends reveal."""
+    """Drop the empty lines and rows of separators at the end, and spacer lines, which `spare` or line ends reveal."""
     empty = [is_blank(cells) and len(cells) < 2 and cells != [""] for _, cells in rows]  # [""] was written as ""
-    while empty and empty[-1]:
+    while empty and is_blank(last := rows[len(empty) - 1][1]) and last != [""]:
         empty.pop()
     if spare is not None:
         doubled = spare

@@ -79,12 +79,11 @@ def tokens(tiny: Tiny, folder: Path) -> Result:
         (["50;70", ";", "44;71"], ["50;70", "", "44;71"]),
         (["50;70", "", "44;71"], ["50;70", "", "44;71"]),
         ([";", "", "44;71"], ["", "", "44;71"]),
-        (["50;70", ";", "", ""], ["50;70", ""]),
-        ([";"], [""]),
+        (["50;70", ";", "", '"";""', " ; ", ""], ["50;70"]),
         (["50;70", "44;71", "45;"], ["50;70", "44;71", "45;"]),
         (["", "50;70", "", "44;71", "", "45;72", ""], ["50;70", "44;71", "45;72"]),
     ],
-    ids=["separators", "an empty line", "at the start", "at the end", "alone", "a single cell", "behind every row"],
+    ids=["separators", "an empty line", "at the start", "at the end", "a single cell", "behind every row"],
 )
 def test_every_row_of_a_table_has_its_prediction(
     lines: Sequence[str], rows: Sequence[str], filling: Result, tmp_path: Path
@@ -122,13 +121,17 @@ def test_parquet_keeps_rows_without_cells(filling: Result, tmp_path: Path) -> No
     assert all(filling.predict(tmp_path / "new.parquet").labels)
 
 
-@given(st.lists(st.sampled_from(["1;2", "3;", ";", ""]), min_size=3, max_size=60), st.integers(20, 60))
+@given(
+    st.lists(st.sampled_from(["1;2", "3;", ";", '"";""', ""]), min_size=3, max_size=60),
+    st.integers(20, 60),
+    st.integers(0, 40),
+)
 @settings(max_examples=100)
-def test_long_files_keep_blank_rows_as_short_ones_do(lines: list[str], size: int) -> None:
+def test_long_files_keep_blank_rows_as_short_ones_do(lines: list[str], size: int, cleared: int) -> None:
     lines = ["5;6", "7;8", *lines, "9;1"]
     with TemporaryDirectory() as folder:
         path = Path(folder) / "table.csv"
-        path.write_text("\n".join(["a;b", *lines, "", ""]))
+        path.write_text("\n".join(["a;b", *lines, *[";"] * cleared, "", ""]))
         found = [place for each in table_blocks(path, size=size, blank_rows=True) for _, place in each.places]
     assert found == [*range(2, len(lines) + 2)]
 
