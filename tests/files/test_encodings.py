@@ -11,7 +11,8 @@ from studies import play_here
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.files.keys import drop
-from fedgen.files.text import pieces, read_text
+from fedgen.files.new_data import reading_new_data
+from fedgen.files.text import AS_OPTION, encoded_as, pieces, read_text
 from fedgen.migrations.frozen_hash import digest
 from fedgen.migrations.identity import decisive_settings
 from fedgen.server.cli import main
@@ -193,3 +194,24 @@ def test_a_stored_run_on_a_subclass_lacks_the_setting_and_resumes(tmp_path, user
     earlier = digest(decisive_settings(drop(recorded.experiment({}).model_dump(), KEY)))
     (folder / "environment.json").write_text(json.dumps({**recorded.environment, "identity": earlier}))
     assert fedgen.resume(folder, rounds=2, progress=False).rounds == 2
+
+
+@pytest.mark.parametrize("page", ["cp1250", "latin-1"])
+def test_utf8_is_refused_under_a_code_page_unless_it_is_ascii_or_marked(page, tmp_path):
+    table = write(tmp_path / "table.csv", encoding="utf-8")
+    with pytest.raises(SettingError, match=r"table\.csv is UTF-8.*byte order mark"):
+        fedgen.load_data(experiment(table, encoding=page))
+    with encoded_as(page, [tmp_path / "table.csv"], AS_OPTION), pytest.raises(SettingError, match="is UTF-8"):
+        next(pieces(tmp_path / "table.csv", 7))
+    for text, encoding in ((ROWS, "utf-8-sig"), (ROWS.encode("ascii", "ignore").decode(), "ascii"), (ROWS, "cp1250")):
+        assert (
+            len(fedgen.load_data(experiment(write(tmp_path / "table.csv", text, encoding), encoding=page)).classes) == 2
+        )
+
+
+def test_a_stored_run_goes_on_reading_utf8_in_its_code_page(tmp_path):
+    table = write(tmp_path / "table.csv", encoding="utf-8")
+    with reading_new_data(False):  # as in 0.10
+        train(experiment(table, encoding="latin-1"), tmp_path / "run")
+    assert train(experiment(table, 2, encoding="latin-1"), tmp_path / "run").rounds == 2
+    assert fedgen.resume(tmp_path / "run", rounds=3, progress=False).rounds == 3

@@ -33,6 +33,7 @@ from fedgen.federation.target_checks import has_regression_loss, target_types_of
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
+from fedgen.files.new_data import reading_new_data
 from fedgen.files.reading_day import reading_on
 from fedgen.lazy_samples import is_random
 from fedgen.settings.choice import may_be_transformers
@@ -90,6 +91,7 @@ def read_for(experiment: Experiment, input_trial: InputTrial | None, record_use:
         with (
             encoding_for(experiment.training.device, experiment.training.precision),
             limiting_streams(experiment.runtime.stream_limit_mb),  # an iterable data set may be endless
+            reading_new_data(not reading_day_for(experiment)),  # a stored run has the day on which it began
             reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
             starting_from(experiment.model.weights),  # whose categories a table keeps
         ):
