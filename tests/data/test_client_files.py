@@ -16,6 +16,7 @@ from fedgen.basics.notes import Topic, topic_of
 from fedgen.data.language.texts import Tokenizer
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
+from fedgen.files.new_data import reading_new_data
 from fedgen.plugins.sites.server.agreement import for_sites, own_samples
 from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.server.study.planning.sweep_settings import parse_sweep
@@ -559,3 +560,23 @@ def test_sites_are_never_pooled_and_keep_the_labels_of_their_run(write, tmp_path
     assert own_samples(experiment, file).kind == "numbers"
     accepted = SimpleNamespace(preparation={"targets": {"kind": "classes"}}, columns={})
     assert own_samples(experiment, file, accepted).classes == ("1", "3", "14")
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "options"), [("table", "path", {}), ("tokenised", "train", {"tokenizer": f"{__name__}:Numbers"})]
+)
+def test_one_file_in_two_formats_is_refused_unless_a_stored_run_has_read_it(name, key, options, write, tmp_path):
+    def clients(path):
+        dataset = {"name": name, key: str(path), "label": "category", **options}
+        return fedgen.load_data(Experiment(data={"dataset": dataset})).clients
+
+    write(["site.a", "site.b"])
+    home = tmp_path / "data"
+    assert clients(home) == ("site.a", "site.b")
+    (home / "site.a.tsv").write_text((home / "site.a.csv").read_text().replace(",", "\t"))
+    for path in (home, home / "site*"):
+        with pytest.raises(SettingError, match=r"site\.a\.csv and site\.a\.tsv .*/\*\.csv'"):
+            clients(path)
+    assert clients(home / "*.csv") == ("site.a", "site.b")
+    with reading_new_data(False):
+        assert len(clients(home)) == 3
