@@ -215,3 +215,20 @@ def test_a_stored_run_goes_on_reading_utf8_in_its_code_page(tmp_path):
         train(experiment(table, encoding="latin-1"), tmp_path / "run")
     assert train(experiment(table, 2, encoding="latin-1"), tmp_path / "run").rounds == 2
     assert fedgen.resume(tmp_path / "run", rounds=3, progress=False).rounds == 3
+
+
+@pytest.mark.parametrize(
+    "read",
+    [lambda path: read_text(path).content, lambda path: "".join(each.content for each in pieces(path, 64))],
+    ids=["whole", "in pieces"],
+)
+@pytest.mark.parametrize("named", [None, "cp1252", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("actual", ["utf-16-le", "utf-16-be"])
+def test_utf16_without_a_mark_is_read_or_gets_a_remedy_that_works(actual, named, read, tmp_path):
+    write(path := tmp_path / "table.csv", encoding=actual)
+    if actual != {"utf-16": "utf-16-le"}.get(named, named):
+        with encoded_as(named, [path]), pytest.raises(SettingError, match=f'encoding = "{actual}"'):
+            read(path)
+        named = actual
+    with encoded_as(named, [path]):
+        assert read(path) == ROWS
