@@ -243,6 +243,12 @@ DAY = re.compile(r"(19|2[0-9])[0-9]{2}-[0-9]{2}-[0-9]{2}( [0-9]{2}:[0-9]{2}(:[0-
 HOURS = re.compile(r"([0-9]+):([0-9]{2})(?::([0-9]{2}))?")
 
 
+def check_sheet_rows(count: int) -> None:
+    """Raise SettingError unless a sheet holds so many rows below its header."""
+    if count >= MOST_ROWS:
+        raise SettingError(f"a sheet of Excel has at most {MOST_ROWS:,} rows with its header; write .csv or .parquet")
+
+
 class NewSheet:
     """Writes a workbook with one sheet. `forms` has the columns' date or number formats, such as "# kg"."""
 
@@ -259,8 +265,7 @@ class NewSheet:
     def add(self, rows: Iterable[Sequence[object]]) -> None:
         for row in rows:
             self._rows += 1
-            if self._rows >= MOST_ROWS:
-                raise SettingError(f"a sheet of Excel has at most {MOST_ROWS:,} rows; write .csv or .parquet")
+            check_sheet_rows(self._rows)
             self._sheet.append([self._value(cell, form) for cell, form in zip(row, self._forms, strict=True)])
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ from fedgen.files.atomic import check_new, write_files
 from fedgen.files.shared.outages import unavailable_as_setting_error
 from fedgen.files.table_file import LIBRARIES as TABLES
 from fedgen.files.table_file import check_library
+from fedgen.files.workbook import check_sheet_rows
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.labels import Labels
 from fedgen.server.drawing.canvas import mosaic, png
@@ -216,6 +217,8 @@ def sample_into(
 ) -> str:
     """Draw samples like `sample`, write them to a file or folder, and return a summary."""
     check_target(target)
+    if target.suffix.lower() == ".xlsx":
+        check_sheet_rows(n)
     generator = open_generator(run, own_code, best)
     check_target(target, generator)
     chosen = generator.chosen(n, labels, seed, where)

@@ -6,6 +6,7 @@ import pytest
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.files.table import read_columns
+from fedgen.server.cli import main
 
 
 @pytest.mark.parametrize(
@@ -32,3 +33,9 @@ def test_several_targets_in_an_archive_need_the_array_targets(tiny, run_in, tmp_
     np.savez(tmp_path / "loads.npz", x_train=x, y_train=x[:, :2], targets="numbers")
     result = run_in(tiny(data=data, model={"loss": "mean_squared_error", "metrics": ["r_squared"]}))
     assert result.predict(x).values.shape == (60, 2)
+
+
+def test_excels_limit_is_checked_before_the_generator_is_opened(tmp_path, capsys):
+    pytest.importorskip("openpyxl")
+    assert main(["sample", str(tmp_path / "none"), "--n", "1048576", "--out", str(tmp_path / "rows.xlsx")]) == 2
+    assert "1,048,576 rows" in capsys.readouterr().err
