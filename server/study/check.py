@@ -8,6 +8,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.samples import reusing_data
+from fedgen.files.new_data import reading_new_data
 from fedgen.server.compare.differences import SEED, as_hashable, result_affecting_settings
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.run_warnings import group_warnings
@@ -47,7 +48,10 @@ def check_cases(cases: Sequence[PlannedRun], search_path: tuple[str, ...], selec
     with reusing_data():
         for run in cases:
             try:
-                with trial_federation(run.experiment, search_path) as (federation, deployment):
+                with (
+                    reading_new_data(not run.has_stored_data),
+                    trial_federation(run.experiment, search_path) as (federation, deployment),
+                ):
                     notes = [*deployment.notes(federation), *deployment.loop(run.experiment).dry_run(federation)]
                     metrics.update(directions(federation))
                 check_device(federation.experiment)

@@ -250,4 +250,5 @@ class StudyRunner:
             code=self.identities[run.name],
             gpus=gpus_to_divide(experiment),
             claims=current_claims(),
+            has_stored_data=run.has_stored_data,
         )

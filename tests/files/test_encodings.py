@@ -177,7 +177,7 @@ def test_a_study_keeps_its_runs_in_one_row_under_another_encoding(tmp_path, monk
     table, options = write(tmp_path / "table.csv", encoding="utf-8"), {"out": tmp_path / "study", "progress": False}
     (first,) = fedgen.sweep(experiment(table), seeds=1, **options).runs
     note_code_pages(first.folder, {tmp_path / "table.csv": "cp1250"})
-    fedgen.sweep(experiment(table), seeds=1, **options)
+    assert fedgen.sweep(experiment(table), seeds=2, **options).state == "completed"
     fedgen.sweep(experiment(table, encoding="cp1250"), seeds=2, **options)
     write(tmp_path / "table.csv", encoding="utf-8")
     study = fedgen.sweep(experiment(table, 2), seeds=3, **options)
@@ -232,3 +232,15 @@ def test_utf16_without_a_mark_is_read_or_gets_a_remedy_that_works(actual, named,
         named = actual
     with encoded_as(named, [path]):
         assert read(path) == ROWS
+
+
+def test_only_a_stored_study_reads_utf8_in_a_code_page_and_is_not_told_to_drop_its_reading(tmp_path, monkeypatch):
+    play_here(monkeypatch)
+    garbled = experiment(write(tmp_path / "table.csv", encoding="utf-8"), encoding="latin-1", reading=6)
+    options = {"out": tmp_path / "study", "progress": False}
+    assert [run.state for run in fedgen.sweep(garbled, seeds=1, **options).planned] == ["refused"]
+    with reading_new_data(False):  # as in 0.10
+        fedgen.sweep(garbled, seeds=1, **options)
+    study = fedgen.sweep(garbled, seeds=2, **options)
+    assert [run.state for run in study.runs] == ["completed"] * 2
+    assert not any("reading" in warning for warning in study.warnings)

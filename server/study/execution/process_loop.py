@@ -23,6 +23,7 @@ from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.federation.samples import reusing_data
+from fedgen.files.new_data import reading_new_data
 from fedgen.files.progress import reporting_to
 from fedgen.files.shared.outages import exists
 from fedgen.files.shared.ownership import Claim, bound_by, check_owner
@@ -60,6 +61,7 @@ class RunJob:
         hides_test_metrics: Whether test metrics are kept out of the progress messages.
         code: The identity of the user's code when the study started, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
+        has_stored_data: Whether a stored run of the study has read the same files.
         claims: The study's claim to its folder, without which the run must write nothing.
         verdict_folder: Where the study's processes share their comparisons with workers. It is added with the snapshot.
         study_project: Makes the `snapshot`. It is removed when the job is sent.
@@ -78,6 +80,7 @@ class RunJob:
     claims: tuple[Claim, ...] = ()
     verdict_folder: Path | None = None
     study_project: StudyProject | None = None
+    has_stored_data: bool = False
 
 
 @dataclass(frozen=True)
@@ -121,6 +124,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         state_before = hash_shared_state(job.experiment)
         with (
             bound_by(job.claims),
+            reading_new_data(not job.has_stored_data),
             using_identity_of_study(job.folder, job.code),
             copying_output(sender.on_output),
             reporting_to(sender.on_preparation),

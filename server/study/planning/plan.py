@@ -44,7 +44,7 @@ class PlannedRun:
     Its folder's `name` ends in `id`, unless it continues an earlier run, whose name it then keeps.
     `other_labels` are the labels of the identical runs that were merged into it. `present_paths` has, by dotted key,
     the paths of the data that have moved since the study began (`reuse/moved_runs.py`). `roles` are those of
-    `select.at` (`trials.py`).
+    `select.at` (`trials.py`). With `has_stored_data`, a stored run of the study has read the same files.
     """
 
     id: str
@@ -54,6 +54,7 @@ class PlannedRun:
     other_labels: tuple[str, ...] = ()
     present_paths: Mapping[str, Paths] = field(default_factory=dict)
     roles: tuple[Role, ...] = ()
+    has_stored_data: bool = False
 
     @property
     def waits_for_selection(self) -> bool:
