@@ -59,6 +59,7 @@ class StudyOptions:
         search_path: The folders of the user's modules.
         part: (k, n) executes only the k-th of n shares of the runs.
         keeps_parameters: The name of the experiment's own component keeps its parameters (`planning/swept_names.py`).
+        merges_tables: A swept table without a name changes the experiment's own component, as since version 0.10.
         earlier_tables: The tables into which versions up to 0.5 converted an `Experiment`.
         derived_tables: Those of version 0.6, in which some derived values count as written.
         names_runs_by_label: Name runs by label and seed alone.
@@ -72,6 +73,7 @@ class StudyOptions:
     part: tuple[int, int] = (1, 1)
     rerun_changed: bool = False
     keeps_parameters: bool = True
+    merges_tables: bool = True
     earlier_tables: Table | None = None
     derived_tables: Table | None = None
     names_runs_by_label: bool = False

@@ -29,7 +29,7 @@ from fedgen.server.study.planning.points import (
     has_too_many_points,
 )
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
-from fedgen.server.study.planning.swept_names import with_own_parameters
+from fedgen.server.study.planning.swept_names import with_default_names, with_own_parameters
 from fedgen.server.study.planning.trials import Entry, assign_roles
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.parsing import experiment_of, with_overrides
@@ -69,11 +69,12 @@ class PlannedRun:
 
 
 def plan_runs(
-    tables: Mapping[str, object], sweep: Sweep, source: str, keeps_parameters: bool = True
+    tables: Mapping[str, object], sweep: Sweep, source: str, keeps_parameters: bool = True, merges_tables: bool = True
 ) -> list[PlannedRun]:
     """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep].
 
-    Without `keeps_parameters`, even the name of the experiment's own component starts from its defaults.
+    Without `keeps_parameters`, even the name of the experiment's own component starts from its defaults. Without
+    `merges_tables`, a table without a name is the default component.
     """
     common = _with_defaults(tables, source)
     runs: dict[str, PlannedRun] = {}
@@ -84,7 +85,7 @@ def plan_runs(
     for (combination, _), (name, point) in zip(combinations, named_points, strict=True):
         try:
             settings = with_own_parameters(point, tables, common) if keeps_parameters else point
-            experiment = _build_experiment(tables, source, settings)
+            experiment = _build_experiment(tables, source, settings if merges_tables else with_default_names(settings))
         except SettingError as error:
             errors.add(name, error)
             continue
