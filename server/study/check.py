@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
+from fedgen.basics.new_data import reading_new_data
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.samples import reusing_data
-from fedgen.files.new_data import reading_new_data
 from fedgen.server.compare.differences import SEED, as_hashable, result_affecting_settings
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.run_warnings import group_warnings

@@ -12,11 +12,11 @@ from torch import nn
 
 import fedgen
 from fedgen import Experiment, SettingError
+from fedgen.basics.new_data import reading_new_data
 from fedgen.basics.notes import Topic, topic_of
 from fedgen.data.language.texts import Tokenizer
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
-from fedgen.files.new_data import reading_new_data
 from fedgen.plugins.sites.server.agreement import for_sites, own_samples
 from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.server.study.planning.sweep_settings import parse_sweep

@@ -10,8 +10,8 @@ from studies import play_here
 
 import fedgen
 from fedgen import Experiment, SettingError
+from fedgen.basics.new_data import reading_new_data
 from fedgen.files.keys import drop
-from fedgen.files.new_data import reading_new_data
 from fedgen.files.text import AS_OPTION, encoded_as, pieces, read_text
 from fedgen.migrations.frozen_hash import digest
 from fedgen.migrations.identity import decisive_settings

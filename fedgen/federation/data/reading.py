@@ -12,6 +12,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from fedgen import registry
+from fedgen.basics.new_data import reading_new_data
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import GivenLabels
 from fedgen.custom.origin import names_custom_code
@@ -33,7 +34,6 @@ from fedgen.federation.target_checks import has_regression_loss, target_types_of
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
-from fedgen.files.new_data import reading_new_data
 from fedgen.files.reading_day import reading_on
 from fedgen.lazy_samples import is_random
 from fedgen.settings.choice import may_be_transformers

@@ -18,12 +18,12 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING
 
+from fedgen.basics.new_data import reading_new_data
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.federation.samples import reusing_data
-from fedgen.files.new_data import reading_new_data
 from fedgen.files.progress import reporting_to
 from fedgen.files.shared.outages import exists
 from fedgen.files.shared.ownership import Claim, bound_by, check_owner
