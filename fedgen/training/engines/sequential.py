@@ -34,7 +34,13 @@ class Sequential:
     """One preallocated model whose parameters and buffers are views of a flat row: any module, one client at a time."""
 
     by_client: ClassVar[bool] = True
-    engine_traits: ClassVar[tuple[str, ...]] = ("one_by_one", "saves_memory", "custom_code", "losses_only")
+    engine_traits: ClassVar[tuple[str, ...]] = (
+        "one_by_one",
+        "saves_memory",
+        "custom_code",
+        "losses_only",
+        "per_sample",
+    )
 
     def needs_seeds(self, model: Model) -> bool:
         return True
