@@ -6,7 +6,7 @@ and custom code whose contract lets it read what the noise must hide. Other cust
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from os.path import normpath
 from typing import TYPE_CHECKING, Any
@@ -141,6 +141,18 @@ def _gaps_in_samples(setup: ExperimentSetup, dataset: Dataset) -> Iterator[str]:
             f"data.dataset: the model would reveal the class {dataset.classes[min(revealed)]!r}, which only the "
             "samples of one client have; add it to a test set that belongs to no client, or remove these samples"
         )
+    counts_tags = dataset.targets.are_tags and not dataset.has_declared_order and ":" not in setup["model.name"]
+    if counts_tags and _reveals_last_tag(dataset, setup.built("shards")):
+        yield (
+            f"data.dataset: the size of the head would reveal the tag {len(dataset.classes) - 1}, which only the "
+            "samples of one client have; declare the tags in a ClassLabel, or pass a model that has its head"
+        )
+
+
+def _reveals_last_tag(dataset: Dataset, shards: Sequence[Tensor]) -> bool:
+    last = len(dataset.classes) - 1
+    is_public = not dataset.has_test_of_clients and bool((dataset.test_y == last).any())
+    return not is_public and last > 1 and sum(bool((dataset.y[shard] == last).any()) for shard in shards) < 2
 
 
 def _revealed_classes(dataset: Dataset, class_counts: Tensor, cross_silo: bool) -> set[int]:

@@ -43,6 +43,8 @@ def with_token_head(
         return dataset
     keep_head = section.params.get("keep_head")
     if model.has_token_head:
+        if keep_head == "saved":  # its outputs stand for the tags by their numbers
+            dataset = replace(dataset, label_names=())
         return _with_tags(section, dataset, model, ignored_label, keeps_head=model.is_object or keep_head == "saved")
 
     # The model is an encoder by name, which can get either head.

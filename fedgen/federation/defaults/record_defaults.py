@@ -15,7 +15,8 @@ from fedgen.basics.json_types import Table
 from fedgen.contracts.targets import KINDS
 from fedgen.contracts.text_model import TextModel
 from fedgen.custom.device_transfer import to_host
-from fedgen.custom.origin import is_function
+from fedgen.custom.objects import is_module, lookup
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.language.token_rows import is_token_record
 from fedgen.data.torch_sets.token_records import choose_task, label_column
 from fedgen.evaluation.measure import declared_traits
@@ -74,10 +75,10 @@ def _is_masked(record: Any, model: TextModel) -> bool:
 
 
 def _describe(section: ModelSection) -> TextModel | None:
-    function = registry.find("model", section.name)
-    if not is_function(function):
+    held = lookup(section.name)
+    if not names_custom_code(section.name) or (held and is_module(held.value)):
         return describe_text_model(section)
-    return _describe_result(function, json.dumps({"name": section.name, **section.params}))
+    return _describe_result(registry.find("model", section.name), json.dumps({"name": section.name, **section.params}))
 
 
 @lru_cache(maxsize=8)

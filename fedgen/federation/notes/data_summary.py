@@ -70,6 +70,8 @@ def _describe_targets(dataset: Dataset) -> str:
     if dataset.kind == "custom" and (names := dataset.label_names):
         count = format_count(len(names), "class", "classes")
         return f"{count} for training.compute_loss, in the order of their labels: {_join(names)}"
+    if dataset.targets.are_tags:
+        return f"{format_count(len(dataset.classes), 'tag', 'tags')}, numbered from 0: {_join(dataset.classes)}"
     if dataset.kind in UNNAMED_TARGETS:
         return UNNAMED_TARGETS[dataset.kind]
     nouns = ("label", "labels") if dataset.kind == "labels" else ("class", "classes")
