@@ -47,7 +47,8 @@ def _mixes_samples(model: Model, x: Tensor, y: Tensor) -> str:
         if not draws_randomly(model, x[:2], y[:2]):
             pairs.append(([0], [*range(len(x))]))
         for one, other in pairs:
-            if not torch.allclose(*(_first_loss(model, x[rows], y[rows]) for rows in (one, other)), 1e-4, 1e-5):
+            loss, other_loss = (_first_loss(model, x[rows], y[rows]) for rows in (one, other))
+            if not torch.allclose(loss, other_loss, rtol=1e-4, atol=1e-5):
                 return "the loss of a sample depends on the rest of its batch"
     except SettingError:
         raise
