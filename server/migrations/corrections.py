@@ -47,6 +47,9 @@ from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
 
+FOUND_FAULTS = "found_faults"
+"""In environment.json: the names of the corrections that concern the run, as a resume has found from its data."""
+
 RETIRED_IN_USE = "retired_settings"
 """In environment.json: the retired switches that asked for an earlier behaviour, until a resume removed them."""
 
@@ -343,6 +346,20 @@ def _list_files(folder: Path, path: str, test: object) -> list[str]:
     tests = test.values() if isinstance(test, dict) else test if isinstance(test, list) else [str(test)]
     return sorted(map(str, list_all(path).difference(*map(list_all, tests))))
 
+
+def _found_in_data(name: str, fault: str) -> Correction:
+    return Correction(name, fault, lambda run: name in run.environment.get(FOUND_FAULTS, ()))
+
+
+RECORDS_BY_POSITION = _found_in_data(
+    "records_by_position",
+    "a tokenizer's records were read without regard to the names of their columns, so that the mask was not applied, "
+    "and labels were not shifted",
+)
+
+TAGS_AS_TOKENS = _found_in_data(
+    "tags_as_tokens", "an encoder got the head of a language model for tags, and its weights still need that head"
+)
 
 TEST_FILES_AS_CLIENTS = Correction(
     "test_files_as_clients",
@@ -647,6 +664,8 @@ CORRECTIONS: tuple[Correction, ...] = (
         _may_lack_default_scaling,
         is_kept=True,
     ),
+    RECORDS_BY_POSITION,
+    TAGS_AS_TOKENS,
 )
 """All corrections, oldest first."""
 

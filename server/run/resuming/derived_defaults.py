@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
+from fedgen.server.migrations.corrections import RECORDS_BY_POSITION
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
 from fedgen.settings.predicates import Tables
@@ -30,10 +31,12 @@ def derives_otherwise(run: StoredRun) -> bool:
 
 def with_derived_as_begun(given: Experiment, begun: Experiment, run: StoredRun) -> Experiment:
     """Give an experiment the values with which an earlier run began, where the user has written none."""
-    if not derives_otherwise(run):
-        return given
+    keys = [*EARLIER_VALUES] if derives_otherwise(run) else []
+    # A tokenizer's records with floats of 0 and 1 as labels were always classes.
+    if RECORDS_BY_POSITION.is_missing_in(run) and begun.model.loss == "cross_entropy" != given.model.loss:
+        keys += ["model.loss", "model.metrics", "data.partition"]
     before = begun.model_dump(mode="json")
-    return _where_unwritten(given, {key: get(before, key) for key in EARLIER_VALUES})
+    return _where_unwritten(given, {key: get(before, key) for key in keys}) if keys else given
 
 
 def with_derived_as_in_study(given: Experiment, earlier_runs: Sequence[Tables]) -> Experiment:

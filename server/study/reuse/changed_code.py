@@ -60,6 +60,7 @@ class RunComparison:
         unknown: All that could not be compared.
         other_versions: The packages of which a run had another version.
         other_command_line: The runs whose code parses the command line, and that began with another one.
+        faults: The corrected faults with which stored runs have read their samples.
     """
 
     folder: Path
@@ -71,6 +72,7 @@ class RunComparison:
     unknown: frozenset[str] = frozenset()
     other_versions: dict[str, set[str]] = field(default_factory=dict)
     other_command_line: list[str] = field(default_factory=list)
+    faults: set[str] = field(default_factory=set)
 
     @classmethod
     def of(cls, index: Index, runs: Sequence[PlannedRun]) -> RunComparison:
@@ -97,6 +99,7 @@ class RunComparison:
             data_check.check_readers(index, runs)
         comparison.changed_data = {name: change for name, change in changes.items() if change}
         comparison.unknown |= data_check.unknown
+        comparison.faults = data_check.faults
         return comparison
 
     def _compare_code(
@@ -210,7 +213,11 @@ class RunComparison:
                 f"your code parses the command line itself, and the study keeps {_name_runs(kept)}, made "
                 f"with another command line; {remedy}"
             )
-        return [Topic.UNCHECKED.warning(text) for text in warnings]
+        corrected = (f"stored runs began with a fault that is now corrected: {each}" for each in sorted(self.faults))
+        return [
+            *map(Topic.UNCHECKED.warning, warnings),
+            *(Topic.CORRECTED.warning(f"{text}; to repeat them, {USE_ANOTHER_FOLDER}") for text in corrected),
+        ]
 
     def _describe_code_changes(self) -> str:
         all_changes = CodeChanges()

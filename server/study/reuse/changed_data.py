@@ -23,6 +23,7 @@ from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.migrations.code_pages import with_code_page
 from fedgen.server.migrations.corrections import dataset_as_begun
 from fedgen.server.migrations.old_formats import reading_day_of
+from fedgen.server.migrations.token_records import find_faults, with_saved_head
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
 from fedgen.server.run.resuming.data_files import DATA_FILES, compare_data_files
@@ -40,10 +41,14 @@ from fedgen.settings.text_encoding import changed_encoding
 
 
 class DataCheck:
-    """Compares the data of stored runs. `since` ends its messages, and `unknown` collects what it cannot compare."""
+    """Compares the data of stored runs. `since` ends its messages.
+
+    `unknown` collects what it cannot compare, and `faults` describes the corrected faults that only the data reveal.
+    """
 
     def __init__(self, since: str) -> None:
         self.unknown = frozenset[str]()
+        self.faults = set[str]()
         self._since = since
         self._changes_by_data: dict[str, str] = {}
 
@@ -75,7 +80,9 @@ class DataCheck:
             return f"the weights of {model!r} have changed since {self._since}"
         dataset, changes = _compare_samples(experiment, planned, stored)
         self.unknown |= changes.unknown
-        if not changes.changed:
+        faults = find_faults(stored, experiment, dataset)
+        self.faults.update(each.fault for each in faults or ())
+        if not changes.changed or faults is not None:
             reason, unchecked = compare_data_files(stored, experiment, dataset)
             self.unknown |= unchecked.unknown | {f"{path} has changed" for path in unchecked.guesses}
             return reason or _describe_other_order(experiment, dataset, stored.folder)
@@ -100,8 +107,9 @@ class DataCheck:
 
 def has_same_samples(planned: Experiment, stored: StoredRun) -> bool | None:
     """Return whether a run's data set now has the samples that it recorded; None if it recorded too few of them."""
-    _, changes = _compare_samples(_stored_experiment_reading_as(planned, stored), planned, stored)
-    return None if changes.unknown else not changes.changed
+    experiment = _stored_experiment_reading_as(planned, stored)
+    dataset, changes = _compare_samples(experiment, planned, stored)
+    return None if changes.unknown else not changes.changed or find_faults(stored, experiment, dataset) is not None
 
 
 def _compare_samples(experiment: Experiment, planned: Experiment, stored: StoredRun) -> tuple[Dataset, CodeChanges]:
@@ -136,7 +144,7 @@ def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Exp
         tables = put(tables, key, encoding)
     if tables["data"]["dataset"] != written:
         experiment = with_values(experiment, **tables)
-    experiment = with_code_page(stored.folder, experiment)
+    experiment = with_code_page(stored.folder, with_saved_head(stored, experiment))
     # Dates in tabular data are read relative to a day, which must be that of the stored run.
     return with_reading_day(experiment, reading_day_of(stored.environment))
 
