@@ -12,6 +12,7 @@ import pytest
 import torch
 from data_files import write
 
+from fedgen import run
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.holdout import draw_test_mask
 from fedgen.errors import SettingError
@@ -144,3 +145,29 @@ def test_lists_with_rows_that_do_not_exist_are_refused(visits: Callable[..., Exp
     write(tmp_path, "split.json", json.dumps([[0, 1, 2], [3, 4, 5, 180]]))
     with pytest.raises(SettingError, match=r"sample 180.*0 to 179"):
         Federation(visits(0, 5, {"name": "file", "path": "split.json"}))
+
+
+class Visits(torch.utils.data.Dataset):
+    def __len__(self) -> int:
+        return 600
+
+    def __getitem__(self, index: int) -> dict[str, Any]:
+        return {"x": torch.tensor([index % 2, index / 600]), "label": index % 2, "client": f"ward{index % 3}"}
+
+
+def test_a_torch_data_set_with_the_key_client_is_split_like_its_list() -> None:
+    lazy, listed = (
+        Federation(Experiment(data={"train": each})) for each in (Visits(), [*map(Visits().__getitem__, range(600))])
+    )
+    assert lazy.owners == listed.owners == ("ward0", "ward1", "ward2")
+    assert [shard.tolist() for shard in lazy.shards] == [shard.tolist() for shard in listed.shards]
+    assert Experiment(data={"train": Visits(), "clients": 1}).data.clients == 1
+
+
+def test_a_stored_run_keeps_its_pooled_owners(tmp_path: Path) -> None:
+    tables = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "training": {"steps": 1}}
+    script = Experiment(data={"train": Visits()}, federation={"rounds": 1}, **tables)
+    run(script.replace(data={"clients": 100, "partition": "dirichlet"}), tmp_path)
+    environment = json.loads((tmp_path / "environment.json").read_text())
+    (tmp_path / "environment.json").write_text(json.dumps(environment | {"corrections": []}))
+    assert run(script.replace(federation={"rounds": 2}), tmp_path, resume=True).rounds == 2

@@ -25,8 +25,10 @@ _LIKENESS = ("data.dataset.path", "data.dataset.train", "model.loss", "model.nam
 
 
 def derives_otherwise(run: StoredRun) -> bool:
-    """Return whether a run began before version 0.10, whose runs all record this change of a default."""
-    return "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ())
+    """Return whether a run began before version 0.10, or before 0.11 on a Python data set, whose owners were pooled."""
+    precedes_standardising = "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ())
+    has_python_data = ":" in get(run.config, "data.dataset.name", "")
+    return precedes_standardising or (has_python_data and RECORDS_BY_POSITION.is_missing_in(run))
 
 
 def with_derived_as_begun(given: Experiment, begun: Experiment, run: StoredRun) -> Experiment:
