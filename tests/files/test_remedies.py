@@ -18,7 +18,7 @@ def test_uneven_rows_are_told_to_be_evened(row, remedy, tmp_path):
         read_columns(path, ["text", "category"])
 
 
-@pytest.mark.parametrize("name", ["table"])
+@pytest.mark.parametrize("name", ["table", "text"])
 def test_several_label_columns_are_told_where_they_can_be_predicted(name):
     with pytest.raises(SettingError, match=r"data\.dataset\.label.*TensorDataset.*features"):
         Experiment(data={"dataset": {"name": name, "label": ["next", "later"]}})

@@ -39,6 +39,7 @@ from fedgen.files.table import (
 )
 from fedgen.files.text import read_text
 from fedgen.files.values import Frame
+from fedgen.settings.label_column import ONE_COLUMN
 
 
 class Tokenizer(ABC):
@@ -153,7 +154,7 @@ class Sentences(TextSource):
     """Base class of data sets of labelled sentences."""
 
     text: Annotated[str, Field(description="text column; without a header, its index from 0")] = "text"
-    label: Annotated[str, Field(description="label column")] = "category"
+    label: Annotated[str, ONE_COLUMN, Field(description="label column")] = "category"
     kind: Annotated[
         Literal["auto", "classes", "numbers"],
         Field(description="type of the labels; auto: numbers if model.loss is one of regression"),
