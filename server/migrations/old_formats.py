@@ -118,7 +118,7 @@ def _true_percentile_names(metrics: Contents) -> dict[str, str]:
         high, low = metrics.get(str(one)), metrics.get(str(other))
         return isinstance(high, float) and isinstance(low, float) and high - low > 1e-6 * abs(high)
 
-    names = {}
+    names: dict[str, str] = {}
     for name in (MetricName.of(each) for each in metrics if "p10_" in each):
         if name.statistic == "client_p10" and exceeds(name, p90 := name.over("client_p90")):
             names |= {str(name): str(p90), str(p90): str(name)}

@@ -49,7 +49,7 @@ def state_of_result(result: Result) -> dict[str, Any]:
         needed = _without_data(run.config)
         references = {reference for _, reference in references_in(needed)}
         remover = SampleRemover(_sample_counts(run))
-        held = (each for each in result.objects if each and references & {each.reference, *each.aliases})
+        held = (each for each in filter(None, result.objects) if references & {each.reference, *each.aliases})
         state["objects"] = _picklable_records(held, remover)
         others = _script_names(run.config) - _script_names(needed)
         state["_definitions"] = [*_definitions_in(needed, remover), *map(_AbsentDefinition, sorted(others))]
