@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
 from fedgen.settings.choice import name_of, traits_of
-from fedgen.settings.label_kinds import is_regression_loss, is_squared_loss
+from fedgen.settings.label_kinds import has_threshold, is_regression_loss, is_squared_loss
 from fedgen.settings.predicates import DENSE_MODELS, WITH_LOGITS, Tables, loss_name, may_standardise_targets
 
 FOR_REGRESSION = "regression"
@@ -35,16 +35,17 @@ def _has_sgd_on_scaled_targets(tables: Tables) -> bool:
 
 
 def with_regression_defaults(tables: Table) -> Table:
-    """Return the tables with `auto_optimizer` or `auto_schedule` for a regression, unless they have a rate."""
+    """Return the tables with `auto_optimizer` or `auto_schedule` for a regression, unless these are written."""
     training = tables.get("training", {})
     optimizer = training.get("optimizer", {}) if isinstance(training, Mapping) else None
-    if not isinstance(optimizer, str | Mapping) or get({"optimizer": optimizer}, "optimizer.lr", "auto") != "auto":
+    if not isinstance(optimizer, str | Mapping):
         return tables
     model = tables.get("model", {})
     plain = {**tables, "model": {"name": model} if isinstance(model, str) else model}
     plain = {name: table.model_dump() if hasattr(table, "model_dump") else table for name, table in plain.items()}
-    if derives_rate(plain):
+    has_rate = get(plain, "training.optimizer.lr", "auto") != "auto"
+    if derives_rate(plain) and not has_rate:
         return {**tables, "training": {"auto_optimizer": FOR_REGRESSION, **training}}
-    if derives_schedule(plain) and "schedule" not in training:
+    if derives_schedule(plain) and "schedule" not in training and (has_threshold(loss_name(plain)) or not has_rate):
         return {**tables, "training": {"auto_schedule": FOR_REGRESSION, **training}}
     return tables

@@ -24,18 +24,18 @@ MEASURED_NUMBERS = 1 << 20
 def with_regression_rate(experiment: Experiment, dataset: Dataset) -> Experiment:
     """Resolve `auto_optimizer` and `auto_schedule` of a regression. A value that is not the default was written."""
     training, targets = experiment.training, dataset.model_scaling.targets
-    has_default_rate = targets is not None and training.optimizer.params.get("lr") in (Sgd.lr, "auto")
     resolved: Table = {}
     if training.auto_optimizer == FOR_REGRESSION:
         resolved["auto_optimizer"] = None
-        if has_default_rate and derives_rate(experiment.model_dump()):
+        is_open = training.optimizer.params.get("lr") in (Sgd.lr, "auto")
+        if targets and is_open and derives_rate(experiment.model_dump()):
             resolved["optimizer"] = training.optimizer.model_dump() | {"lr": _stable_rate(experiment, dataset)}
     if training.auto_schedule == FOR_REGRESSION:
         resolved["auto_schedule"] = None
-        is_open = has_default_rate and training.schedule.name == "constant"
+        is_open = training.schedule.name == "constant" and derives_schedule(experiment.model_dump())
         # Beyond the threshold, the gradient does not shrink with the error, so a constant rate never settles.
-        if targets and is_open and derives_schedule(experiment.model_dump()):
-            resolved |= {"schedule": "cosine"} if _threshold(experiment) < targets.deviation.max() else {}
+        if targets and is_open and _threshold(experiment) < targets.deviation.max():
+            resolved["schedule"] = "cosine"
     return with_values(experiment, training=resolved) if resolved else experiment
 
 
