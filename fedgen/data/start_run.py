@@ -70,12 +70,13 @@ class WeightsScaling:
         if weights is None:
             return cls()
         try:
-            text = read_tensor_file(weights_file(weights), lambda file: (file.metadata() or {}).get(METADATA))
+            text, units = read_tensor_file(weights_file(weights), _scaling_in_file)
         except (OSError, SafetensorError):  # loading the weights explains it
             return cls()
         if text is None:
-            preparation = _read_preparation(weights)
-            return cls() if preparation is None else cls.of(preparation)
+            if preparation := _read_preparation(weights):
+                return cls.of(preparation)
+            return cls(outer=Scalings(targets=units))
         try:
             record = json.loads(text)
             return cls(Scalings.read(record["folded"]), Scalings.read(record["outer"]), record["numbers"], True)
@@ -100,11 +101,19 @@ class WeightsScaling:
 
     def of_targets(self, dataset: Dataset) -> Scaling | None:
         """Return the statistics of the earlier targets, if they were standardised and the head stays."""
-        return None if self.has_other_head(dataset) else (self.folded | self.outer).targets
+        earlier = (self.folded | self.outer).targets
+        return earlier if earlier and len(earlier.mean) == dataset.targets.outputs else None
 
     def has_other_head(self, dataset: Dataset) -> bool:
         """Return whether the weights are known to have predicted something else than so many numbers."""
         return self.numbers not in (None, WeightsScaling.of(dataset).numbers)
+
+
+def _scaling_in_file(file: Any) -> tuple[str | None, Scaling | None]:
+    """Return the metadata on scaling, and the buffers of `TargetUnits`, which a saved `state_dict()` may have."""
+    names = ["target_units.mean", "target_units.deviation"]
+    units = Scaling(*map(file.get_tensor, names)) if {*names} <= {*file.keys()} else None
+    return (file.metadata() or {}).get(METADATA), units
 
 
 def split_seed_of(weights: str | None, dataset: Dataset, settings: Mapping[str, object]) -> int | None:

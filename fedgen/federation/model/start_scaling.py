@@ -27,18 +27,27 @@ class Rescaling:
     @classmethod
     def of(cls, experiment: Experiment, dataset: Dataset, has_gradients: bool) -> Rescaling:
         """Compare the scaling of `model.weights` with that of this run on the data set."""
+        if experiment.model.weights is None:
+            return cls()
         section, start = experiment.model, WeightsScaling.read(experiment.model.weights)
-        run = Scalings(dataset.scaling, dataset.target_scaling) | dataset.model_scaling
-        # A stored run with earlier weights must get the same frozen layers again, and the same start for its log.
+        carried = dataset.model_scaling
+        run = Scalings(dataset.scaling, dataset.target_scaling) | carried
+        has_norm = dataset.scaling is not None and not dataset.is_standardised  # which each run computes for its data
+        # Foreign weights are for the data as the user has scaled them. Those of earlier versions stay as they were
+        # where a stored run needs them again: as frozen layers, or as the start of its log.
         is_overwritten = section.trained.name == "all" and has_gradients
-        is_dense = section.name in DENSE_MODELS and start.numbers is not None and (start.is_in_file or is_overwritten)
+        is_known = start.numbers is not None and (start.is_in_file or is_overwritten)
+        is_dense = section.name in DENSE_MODELS
         inputs = targets = None
-        if start.folded.inputs or (is_dense and dataset.is_standardised == (dataset.scaling is not None)):
+        if start.folded.inputs or (is_dense and (is_known or carried.inputs) and not has_norm):
             inputs = _between(start.outer.inputs, run.inputs, dataset.input_shape)
         if start.folded.targets and (run.targets or start.has_other_head(dataset)):
             targets = start.folded.targets.inverse()  # the scaled weights stay, also under new statistics
-        elif is_dense and not start.has_other_head(dataset) and not (start.outer.targets and run.targets):
-            targets = start.outer.targets or (run.targets and run.targets.inverse())
+        elif is_dense and (is_known or carried.targets) and not start.has_other_head(dataset):
+            if run.targets is None:
+                targets = start.outer.targets
+            elif start.outer.targets is None:
+                targets = run.targets.inverse()
         return cls(inputs, targets)
 
     def __call__(self, module: nn.Module, tensors: Tensors) -> None:

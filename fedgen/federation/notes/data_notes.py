@@ -20,6 +20,7 @@ from fedgen.federation import Federation
 from fedgen.federation.data.standardising import is_private
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.lazy_samples import chunks, is_random
+from fedgen.settings.predicates import DENSE_MODELS
 
 GAN_SAMPLES = 256
 """The number of training samples whose range is compared with that of a custom generator."""
@@ -30,7 +31,7 @@ MAX_SCALE = 10.0
 
 def large_features_note(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.method_traits.one_shot:  # nothing is trained
+    if federation.method_traits.one_shot or federation.method_traits.own_data:  # nothing is trained on these samples
         return ""
     if dataset.x.dim() != 2 or not dataset.x.is_floating_point() or dataset.model_scaling.inputs:
         return ""
@@ -38,12 +39,18 @@ def large_features_note(federation: Federation) -> str:
     largest = float(deviations.max())
     if largest <= MAX_SCALE:
         return ""
-    remedy = "scale it down" if dataset.is_standardised else "set data.standardise = true"
+    remedy = "scale it down" if dataset.is_standardised else f"set data.standardise = {_scaling_value(federation)}"
     which = f"column {dataset.schema.features[int(deviations.argmax())]!r}" if dataset.schema else "a feature"
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} has a standard deviation of {largest:.3g}, and the default learning "
         f"rates are for features of about size one; {remedy}"
     )
+
+
+def _scaling_value(federation: Federation) -> str:
+    """Return the value that switches scaling on. Inside the model, it keeps the function of foreign weights."""
+    section = federation.experiment.model
+    return '"model"' if section.weights and section.name in DENSE_MODELS else "true"
 
 
 def large_targets_note(federation: Federation) -> str:
@@ -63,7 +70,7 @@ def large_targets_note(federation: Federation) -> str:
         remedy = f"{declare}{remedy}, by numbers that are not computed from the data"
     elif traits.gradients and not traits.own_data and not experiment.training.compute_loss:
         own_loop = " and let training.fit minimise model.loss" if experiment.training.fit else ""
-        remedy = f"set data.standardise_targets = true{own_loop}, or {remedy}"
+        remedy = f"set data.standardise_targets = {_scaling_value(federation)}{own_loop}, or {remedy}"
     return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
         f"targets of about size one; {remedy}"
