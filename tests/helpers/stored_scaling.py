@@ -31,10 +31,20 @@ CASES = {
     },
     "secure": {"label": "dear", "privacy": {"sums": "secure"}},
 }
+STUDIES = {
+    "default_rate": CASES["default_rate"],
+    "own_loss": {"label": "dear", "training": {"compute_loss": "stored_loss:compute_loss"}},
+}
+OWN_LOSS = """import torch
+
+
+def compute_loss(model, batch):
+    return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+"""
 
 
 def experiment_of(folder: Path, case: str, rounds: int = 6) -> fedgen.Experiment:
-    tables = dict(CASES[case])
+    tables = dict((CASES | STUDIES)[case])
     label = tables.pop("label", "price")
     table = {"name": "table", "path": "houses.csv", "label": label, "ignore": ["price" if label == "dear" else "dear"]}
     model = {"name": "mlp", **tables.pop("model", {})}
@@ -76,9 +86,12 @@ def write(folder: Path) -> None:
             copy = shutil.copytree(result.folder, Path(scratch) / case)
             expected[f"{case} resumed"] = fedgen.resume(copy, rounds=8, progress=False).model()(x).detach()
     np.savez(folder / "outputs.npz", **{name: values.numpy() for name, values in expected.items()})
-    fedgen.sweep(experiment_of(folder, "default_rate"), seeds=1, out=folder / "study", runs_at_once=1)
+    (folder / "stored_loss.py").write_text(OWN_LOSS)
+    sys.path.append(str(folder))
+    for case in STUDIES:
+        fedgen.sweep(experiment_of(folder, case), seeds=1, out=folder / f"{case}_study", runs_at_once=1)
     for pattern in ("*.tex", "*.csv", "*.md", "*.txt", "*.log", "figures/*"):
-        for path in (folder / "study").glob(pattern):
+        for path in folder.glob(f"*_study/{pattern}"):
             path.unlink()
     for cache in [*folder.rglob("__pycache__")]:
         shutil.rmtree(cache)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from fedgen.migrations import apply_history
 from fedgen.migrations.retired import without_retired
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
-from fedgen.server.study.reuse.stored_settings import nest_settings
+from fedgen.server.study.reuse.stored_settings import SCALING_KEYS, nest_settings
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.text_encoding import without_encoding
 
@@ -29,6 +29,8 @@ def changed_common_settings(stored: Mapping[str, object], experiment: Experiment
 
     hashed_settings = result_affecting_settings(experiment.decisive)
     dependent_defaults = apply_history.defaults_that_follow(old_tables, new_tables)
+    if experiment.training.compute_loss:  # for which these defaults meant false in version 0.10
+        dependent_defaults |= {key for key in SCALING_KEYS if (old.get(key), new.get(key)) == ("default", False)}
     changes = {}
     for key in changed_settings(old, new):
         is_new_and_without_effect = key not in stored and key not in hashed_settings

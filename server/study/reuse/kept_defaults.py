@@ -17,6 +17,7 @@ from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.matching import DATA_READER_KEYS, StoredRuns
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.regression_defaults import FOR_REGRESSION
 
 OBJECT_DEFAULTS = {
     "training.auto_optimizer": ("training.optimizer", "sgd"),
@@ -43,6 +44,8 @@ def kept_default_warnings(
     for planned_run, matched_run in zip(planned, matched, strict=True):
         kept = _replaced_defaults(planned_run, matched_run) | stored.differing_stored_values(matched_run)
         of_objects = dict(OBJECT_DEFAULTS[key] for key in kept if key in OBJECT_DEFAULTS)
+        if "training.optimizer" in of_objects and planned_run.experiment.training.auto_optimizer == FOR_REGRESSION:
+            of_objects = {"training.optimizer.lr": matched_run.experiment.training.optimizer.params["lr"]}
         model = matched_run.experiment.model
         if of_objects and model.name not in is_pretrained:
             is_named = not names_custom_code(model.name)

@@ -19,6 +19,7 @@ X = torch.from_numpy(OUTPUTS["x"])
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
     shutil.copytree(HOME, tmp_path, dirs_exist_ok=True)
     for path in (*tmp_path.rglob("*.toml"), *tmp_path.rglob("environment.json"), *tmp_path.rglob("study.json")):
         path.write_text(path.read_text().replace("/stored", str(tmp_path)))
@@ -78,8 +79,10 @@ def test_a_new_run_starts_as_the_stored_function(start, data, home):
 
 
 @pytest.mark.extra
-def test_a_stored_study_keeps_its_run_and_its_rate(home):
-    (stored,) = (home / "study" / "runs").iterdir()
-    study = fedgen.sweep(experiment_of(home, "default_rate"), seeds=2, out=home / "study", runs_at_once=1)
+@pytest.mark.parametrize(("case", "standardise"), [("default_rate", "model"), ("own_loss", False)])
+def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
+    (stored,) = (home / f"{case}_study" / "runs").iterdir()
+    study = fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
     assert study.runs[0].folder == stored
-    assert fedgen.load_experiment(study.runs[1].folder / "resolved.toml").training.optimizer.params["lr"] == 0.1
+    added = fedgen.load_experiment(study.runs[1].folder / "resolved.toml")
+    assert (added.data.standardise, added.training.optimizer.params["lr"]) == (standardise, 0.1)
