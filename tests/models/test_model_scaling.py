@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn import functional
 
@@ -223,6 +223,26 @@ def test_a_run_starts_as_the_earlier_function_on_other_rows(written, tmp_path):
     torch.testing.assert_close(run(later, tmp_path / "later").model()(X), earlier.model()(X), rtol=1e-3, atol=1e-3)
 
 
+def test_the_advice_for_a_saved_state_keeps_its_function(first, tmp_path):
+    save_file(first[1].model().state_dict(), tmp_path / "state.safetensors")
+    later = first[0].replace(model={"weights": str(tmp_path / "state.safetensors")})
+    start = run(later.replace(**STANDING), tmp_path / "start")
+    assert_same(start.model(), first[1].model())
+    assert all(f'data.{key} = "model"' in " ".join(start.warnings) for key in ("standardise", "standardise_targets"))
+    advised = run(later.replace(data={"standardise": "model", "standardise_targets": "model"}), tmp_path / "run")
+    assert min(advised.initial_metrics["r_squared"], advised.metrics["r_squared"]) > 0.95
+
+
+def test_a_saved_state_passes_on_the_units_of_its_targets(tmp_path):
+    experiment = houses(tmp_path / "t.csv", data={"standardise": True, "standardise_targets": True}, rounds=2)
+    model = run(experiment, tmp_path / "first").model()
+    save_file(model.state_dict(), tmp_path / "state.safetensors")
+    later = houses(tmp_path / "t.csv", data={"standardise": True}).replace(**STANDING)
+    assert_same(
+        run(later.replace(model={"weights": str(tmp_path / "state.safetensors")}), tmp_path / "run").model(), model
+    )
+
+
 @pytest.mark.parametrize(("targets", "keeps"), [(PRICE * 1.5, True), (PRICE / 250, False), (PRICE + 1e6, False)])
 def test_the_statistics_of_the_targets_stay_unless_they_are_far_off(targets, keeps, first, tmp_path):
     later = houses(tmp_path / "t.csv", targets, model=SQUARES | {"weights": str(first[1].folder)})
@@ -254,6 +274,16 @@ def test_an_attack_sees_and_changes_the_numbers_of_the_table(attack, tmp_path):
     assert result.metrics["accuracy"] > 0.85
 
 
+@pytest.mark.parametrize("scales_itself", [False, True])
+def test_compute_loss_gets_scaled_inputs_once(scales_itself, tmp_path):
+    def cross_entropy(model, batch):
+        x = (batch[0] - X.mean(0)) / X.std(0) if scales_itself else batch[0]
+        return functional.cross_entropy(model(x), batch[1])
+
+    experiment = classes(tmp_path / "t.csv", training={"compute_loss": cross_entropy}, rounds=25)
+    assert run(experiment, tmp_path / "run").metrics["loss"] < 0.3
+
+
 def test_the_advice_for_an_own_loop_works(tmp_path):
     def own_loop(model, loader, context):
         optimizer = context.optimizer(model)
@@ -276,11 +306,28 @@ def test_a_loss_with_a_threshold_learns_prices(loss, tmp_path):
     assert run(experiment, tmp_path / "run").metrics["r_squared"] > 0.95
 
 
-@pytest.mark.parametrize("training", [{}, {"optimizer": {"lr": 0.02}}])
+@pytest.mark.parametrize(
+    ("loss", "training", "schedule"),
+    [
+        ("huber", {"optimizer": {"lr": 0.05}}, "cosine"),
+        ("huber", {"schedule": "constant"}, "constant"),
+        ("huber", {"optimizer": "adam"}, "constant"),
+        (nn.HuberLoss(delta=1e6), {}, "constant"),
+        ("absolute_error", {"optimizer": {"lr": 0.05}}, "constant"),
+    ],
+)
+def test_sgd_decays_by_default_where_errors_are_beyond_the_threshold(loss, training, schedule, tmp_path):
+    experiment = houses(tmp_path / "t.csv", model={"loss": loss}, training=training)
+    assert Federation(experiment).experiment.training.schedule.name == schedule
+
+
+@pytest.mark.parametrize("training", [{}, {"optimizer": {"lr": 0.05}}])
 def test_outliers_hardly_move_a_huber_fit(training, tmp_path):
     true = AREA / 10 + AGE / 30
     targets = np.where(np.arange(400) % 30, true + np.random.default_rng(1).normal(0, 0.3, 400), 500).round(3)
-    experiment = houses(tmp_path / "t.csv", targets, model={"loss": "huber"}, rounds=40, training=training)
+    experiment = houses(
+        tmp_path / "t.csv", targets, model={"loss": "huber", "hidden": [128]}, rounds=40, training=training
+    )
     errors = run(experiment, tmp_path / "run").model()(X).detach().flatten().numpy() - true
     assert np.abs(np.median(errors)) < 0.15
     assert np.median(np.abs(errors)) < 0.4
