@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import fmean
 
 from fedgen.basics.json_types import Table
+from fedgen.basics.notes import WarningNote
 from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
@@ -25,6 +26,7 @@ from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested_settings import RATE, automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
+from fedgen.server.compare.shared_errors import without_quoted_values
 from fedgen.server.formatting import bound_name, finite
 from fedgen.server.migrations.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.code_identity import CHANGED
@@ -191,9 +193,13 @@ def _read(folder: Path, study: Index | None) -> Run:
         automatic=automatic_settings(stored),
         further_hashes=_further_hashes(stored),
         evaluations=_scheduled_evaluations(stored),
-        warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
+        warnings=tuple(dict.fromkeys((*map(_shareable, stored.warnings), *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
+
+
+def _shareable(warning: WarningNote) -> WarningNote:
+    return WarningNote(without_quoted_values(warning), warning.topic, warning.settings)
 
 
 def _with_planned_names(config: Table, planned: Mapping[str, object]) -> Table:

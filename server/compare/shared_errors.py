@@ -21,11 +21,10 @@ def without_cells(message: str) -> str:
     >>> without_cells("a.csv, line 9: column 'dose' has 'ask Ada', and numbers elsewhere; correct it")
     "a.csv, line 9: column 'dose' cannot be used; `fedgen sweep --check` prints the whole error"
     >>> without_cells("train.py:7: ValueError: could not convert string to float: 'ask Ada'")
-    'train.py:7: ValueError: could not convert string to float: ...'
+    'train.py:7: ValueError: ...'
     """
     message = LABEL.sub("", message)
-    start = found.end() if (found := EXCEPTION.search(message)) else len(message)
-    own, foreign = message[:start], message[start:]
+    own = message[: found.end()] if (found := EXCEPTION.search(message)) else message
     place, column = PLACE.search(own), COLUMN.search(own)
     if column and not place and LACKS_COLUMN.search(own[: column.end()]):
         return own[: column.end()]  # the names that follow may be the first row of a file without a header
@@ -36,6 +35,15 @@ def without_cells(message: str) -> str:
         )
         end = column.end() if column and is_in_one_phrase else first.end()
         return f"{own[:end]} cannot be used; {WHERE_IN_FULL}"
-    if foreign and "data.dataset" in own:  # the reader of a file may quote it in any form
-        return f"{own.removesuffix(': ')}{')' * own.count('(')}; {WHERE_IN_FULL}"
+    return without_quoted_values(message)
+
+
+def without_quoted_values(text: str) -> str:
+    """Mask what an exception in a text quotes. One about a value or a data set may name a cell in any form."""
+    found = EXCEPTION.search(text)
+    if found is None:
+        return text
+    own, foreign = text[: found.end()], text[found.end() :]
+    if found[0].startswith(("ValueError", "KeyError")) or "data.dataset" in own:
+        return f"{own}...{')' * (own.count('(') - own.count(')'))}"
     return own + re.sub(rf"(?<!\w){QUOTED}", "...", foreign)
