@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import torch
 
 from fedgen.basics.json_types import Table
@@ -16,6 +18,9 @@ from fedgen.training.optimizers import Sgd
 
 STABLE_STEP = 0.2
 """The rate times the largest eigenvalue. A linear model diverges from 1 on, and earlier with small batches."""
+
+STABLE_WIDTH = 128
+"""The widest last hidden layer that is stable at the rate 0.1. A wider one needs twice the margin."""
 
 MEASURED_NUMBERS = 1 << 20
 """The eigenvalue of larger data comes from about so many numbers, spread evenly over the samples."""
@@ -48,11 +53,18 @@ def _threshold(experiment: Experiment) -> float:
 
 
 def _stable_rate(experiment: Experiment, dataset: Dataset) -> float:
-    """Return min(0.1, 0.2 / e), where e is the largest eigenvalue of the second moments of the scaled inputs."""
+    """Return min(0.1, 0.2 / e), where e is the largest eigenvalue of the second moments of the scaled inputs.
+
+    That of the head's inputs grows with their number, and fivefold with a normalisation, which lowers the 0.1.
+    """
+    parameters = experiment.model.params
+    width = (1, *parameters.get("hidden", ()))[-1] * (1 if parameters.get("norm", "none") == "none" else 5)
     # A declared table has the same rate with and without privacy.
     reads_no_rows = is_private(experiment) or (dataset.schema is not None and dataset.schema.declared)
     eigenvalue = _count_columns(dataset) if reads_no_rows else _largest_eigenvalue(dataset)
-    return Sgd.lr if eigenvalue * Sgd.lr <= STABLE_STEP else float(f"{STABLE_STEP / eigenvalue:.3g}")
+    highest = Sgd.lr if width <= STABLE_WIDTH else Sgd.lr * STABLE_WIDTH / width / 2
+    lr = min(highest, STABLE_STEP / eigenvalue if eigenvalue else inf)
+    return float(f"{lr:.3g}")
 
 
 def _count_columns(dataset: Dataset) -> int:
