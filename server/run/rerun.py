@@ -22,6 +22,7 @@ from fedgen.server.run.resuming.stretched_schedules import describe_stretched_sc
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.regression_defaults import FOR_REGRESSION
 
 
 def finished_result(experiment: Experiment, folder: Path) -> Result | None:
@@ -45,7 +46,9 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
             f"{folder} has a run with federation.rounds = {stored_rounds}, and the experiment has {rounds}; ask for at "
             "least as many, or name another folder"
         )
-    if rounds > stored_rounds and (reason := describe_stretched_schedule(recorded.experiment(changes), stored_rounds)):
+    # The user has not asked for the decay of a regression, so it is stretched as by `resume`.
+    is_refusable = rounds > stored_rounds and experiment.training.auto_schedule != FOR_REGRESSION
+    if is_refusable and (reason := describe_stretched_schedule(recorded.experiment(changes), stored_rounds)):
         raise SettingError(
             f"{folder} has a run with federation.rounds = {stored_rounds}, and {reason}, so continuing it would not "
             f"give a run of {rounds} rounds; name another folder, or stretch the rest of the schedule with "

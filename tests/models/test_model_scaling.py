@@ -373,6 +373,20 @@ def test_the_default_rate_follows_the_largest_eigenvalue(optimizer, first):
     assert expected < 0.1
 
 
+@pytest.mark.parametrize("model", [{"hidden": [1024]}, {"hidden": [128], "norm": "layer"}])
+def test_wide_and_normalised_models_do_not_diverge_at_the_default_rate(model, tmp_path):
+    assert run(houses(tmp_path / "t.csv", model=SQUARES | model), tmp_path / "run").metrics["r_squared"] > 0.7
+
+
+def test_a_script_and_a_study_can_ask_for_more_rounds_under_the_default_decay(tmp_path):
+    short, long = (houses(tmp_path / "t.csv", model={"loss": "huber"}, rounds=rounds) for rounds in (2, 4))
+    run(short, tmp_path / "run")
+    assert len(fedgen.run(long, tmp_path / "run", resume=True, progress=False).records) == 4
+    fedgen.sweep(short, seeds=1, out=tmp_path / "study", runs_at_once=1)
+    (longer,) = fedgen.sweep(long, seeds=1, out=tmp_path / "study", runs_at_once=1, rerun_changed=True).runs
+    assert fedgen.Result.open(longer.folder).sha256 == run(long, tmp_path / "long").sha256
+
+
 @pytest.mark.parametrize(
     ("changes", "lr"),
     [
