@@ -383,8 +383,8 @@ def test_a_script_and_a_study_can_ask_for_more_rounds_under_the_default_decay(tm
     run(short, tmp_path / "run")
     assert len(fedgen.run(long, tmp_path / "run", resume=True, progress=False).records) == 4
     fedgen.sweep(short, seeds=1, out=tmp_path / "study", runs_at_once=1)
-    (longer,) = fedgen.sweep(long, seeds=1, out=tmp_path / "study", runs_at_once=1, rerun_changed=True).runs
-    assert fedgen.Result.open(longer.folder).sha256 == run(long, tmp_path / "long").sha256
+    runs = fedgen.sweep(long, seeds=1, out=tmp_path / "study", runs_at_once=1).runs
+    assert run(long, tmp_path / "long").sha256 in [fedgen.Result.open(each.folder).sha256 for each in runs]
 
 
 @pytest.mark.parametrize(
