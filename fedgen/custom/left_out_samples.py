@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from copy import deepcopy
 from dataclasses import dataclass, field
+from types import FunctionType
 from typing import Any
 
 from fedgen.custom.records import is_hugging_face_dataset
@@ -26,6 +28,28 @@ class LeftOutSamples:
         raise SettingError("a pickled result holds no samples, and your code reads them; define it in this process")
 
 
+@dataclass(frozen=True)
+class BuiltModel:
+    """The module of a function or class that reads samples. It is unpickled as a function that returns a copy."""
+
+    module: object
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _returning, (self.module,)
+
+
+def _returning(module: object) -> Callable[..., object]:
+    def built_model(**parameters: object) -> object:
+        return deepcopy(module)
+
+    return built_model
+
+
+def is_stand_in(value: object) -> bool:
+    """Return whether a pickled result has put this value in the place of samples, or of code that reads them."""
+    return isinstance(value, LeftOutSamples) or (isinstance(value, FunctionType) and value.__module__ == __name__)
+
+
 @dataclass
 class SampleRemover:
     """Reduces data sets, loaders and data frames to `LeftOutSamples`, and so arrays with one of the sample `counts`.
@@ -34,6 +58,7 @@ class SampleRemover:
     """
 
     counts: Collection[int]
+    has_removed: bool = False
     _weights: set[int] = field(default_factory=set)
 
     def __call__(self, value: Any) -> tuple[object, ...] | None:
@@ -50,6 +75,7 @@ class SampleRemover:
         has_row_per_sample = is_array and value.ndim > 0 and len(value) in self.counts
         is_frame = type(value).__name__ in ("DataFrame", "Series")
         if has_row_per_sample or is_frame or isinstance(value, Dataset | DataLoader) or is_hugging_face_dataset(value):
+            self.has_removed = True
             return LeftOutSamples, (tuple(getattr(value, "shape", (0,))),)
         return None
 

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import pickle
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from fedgen import registry
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.left_out_samples import SampleRemover
+from fedgen.custom.left_out_samples import BuiltModel, SampleRemover
 from fedgen.custom.object_names import has_changed
-from fedgen.custom.objects import HeldObject, PickledObject, absent, references_in
+from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, references_in
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.keys import drop, get, paths
 from fedgen.server.store.own_sources import named_parts
-from fedgen.server.store.pickled_objects import Reducer, dumps
+from fedgen.server.store.pickled_objects import dumps
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.parsing import parse_experiment
 from fedgen.tracking.result import Result
+
+Dump = Callable[[object], bytes]
+"""Pickles an object without its samples."""
 
 
 def state_with_objects(experiment: Experiment, state: dict[str, Any]) -> dict[str, Any]:
@@ -48,12 +54,29 @@ def state_of_result(result: Result) -> dict[str, Any]:
         run = StoredRun(result.folder)
         needed = _without_data(run.config)
         references = {reference for _, reference in references_in(needed)}
-        remover = SampleRemover(_sample_counts(run))
+        dump = partial(_dumps_without_samples, run)
         held = (each for each in filter(None, result.objects) if references & {each.reference, *each.aliases})
-        state["objects"] = _picklable_records(held, remover)
+        state["objects"] = _picklable_records(held, dump)
         others = _script_names(run.config) - _script_names(needed)
-        state["_definitions"] = [*_definitions_in(needed, remover), *map(_AbsentDefinition, sorted(others))]
+        state["_definitions"] = [*_definitions_in(needed, dump), *map(_AbsentDefinition, sorted(others))]
     return state
+
+
+def _dumps_without_samples(run: StoredRun, value: object) -> bytes:
+    """Pickle an object without samples. If the model's function or class refers to some, pickle what it builds."""
+    remover = SampleRemover(_sample_counts(run))
+    contents = dumps(value, reduce=remover)
+    if not remover.has_removed or is_module(value) or value is not _custom_model(run):
+        return contents
+    from fedgen.federation.model.module_factory import build_with_seed
+
+    module, *_ = build_with_seed(parse_experiment(run.config_text))
+    return dumps(BuiltModel(module), reduce=remover) if is_module(module) else contents
+
+
+def _custom_model(run: StoredRun) -> object:
+    name = str(run.setting("model", "name"))
+    return registry.import_object("model", name) if ":" in name else None
 
 
 def _without_data(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -73,21 +96,21 @@ def _sample_counts(run: StoredRun) -> set[int]:
     return counts - {0}
 
 
-def _picklable_records(records: Iterable[HeldObject], reduce: Reducer | None = None) -> tuple[PickledObject, ...]:
+def _picklable_records(records: Iterable[HeldObject], dump: Dump | None = None) -> tuple[PickledObject, ...]:
     """Pickle the objects of a result. One that cannot be pickled is left out, as few uses of a result need it."""
     pickled = []
     for held in filter(None, records):
         with suppress_unless_bug():
-            pickled.append(_pickled_record(held, reduce=reduce))
+            pickled.append(_pickled_record(held, dump=dump))
     return tuple(pickled)
 
 
-def _pickled_record(held: HeldObject, contents: bytes = b"", reduce: Reducer | None = None) -> PickledObject:
-    if isinstance(held, PickledObject) and reduce is None:
+def _pickled_record(held: HeldObject, contents: bytes = b"", dump: Dump | None = None) -> PickledObject:
+    if isinstance(held, PickledObject) and dump is None:
         return held
-    contents = contents or dumps(held.value, reduce=reduce)
+    contents = contents or (dump or dumps)(held.value)
     aliases = {
-        name: _pickled_record(alias, contents if alias.value is held.value else b"", reduce)
+        name: _pickled_record(alias, contents if alias.value is held.value else b"", dump)
         for name, alias in held.aliases.items()
     }
     fields = {name: getattr(held, name) for name in ("reference", "modules", "earlier_reference")}
@@ -99,9 +122,9 @@ def _script_names(tables: object) -> set[str]:
     return {name for module, name in named_parts(tables) if module == "__main__"}
 
 
-def _definitions_in(tables: object, reduce: Reducer | None = None) -> list[_ScriptDefinition]:
+def _definitions_in(tables: object, dump: Dump | None = None) -> list[_ScriptDefinition]:
     names = sorted(_script_names(tables))
-    return [_ScriptDefinition(name, reduce) for name in names if hasattr(sys.modules["__main__"], name)]
+    return [_ScriptDefinition(name, dump) for name in names if hasattr(sys.modules["__main__"], name)]
 
 
 @dataclass(frozen=True)
@@ -109,15 +132,12 @@ class _ScriptDefinition:
     """A class or function of `__main__`. Unpickling defines it in a process that has not run the script."""
 
     name: str
-    reduce: Reducer | None
+    dump: Dump | None
 
     def __reduce__(self) -> tuple[object, ...]:
         with suppress_unless_bug():  # the receiver may have its own, and otherwise names it in an error
-            return _define, (
-                self.name,
-                dumps(getattr(sys.modules["__main__"], self.name), reduce=self.reduce),
-                not self.reduce,
-            )
+            contents = (self.dump or dumps)(getattr(sys.modules["__main__"], self.name))
+            return _define, (self.name, contents, self.dump is None)
         return type(None), ()
 
 

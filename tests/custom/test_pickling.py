@@ -73,7 +73,7 @@ SCRIPT = """
 import torch
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 def load(): return torch.utils.data.TensorDataset(X, torch.arange(60) % 4)
-def build(): return torch.nn.Sequential(torch.nn.Linear(X.shape[1], 60), torch.nn.Linear(60, 4))
+def build(): return torch.nn.Sequential(torch.nn.Linear(len(X.mean(0)), 60), torch.nn.Linear(60, 4))
 def evaluate(model, loader, context): return {"mean": float(model(X).mean())}
 """
 

@@ -27,7 +27,7 @@ from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.option_fields import fields_read
 from fedgen.custom.analysis.tokenizer_state import is_tokenizer
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.left_out_samples import LeftOutSamples
+from fedgen.custom.left_out_samples import is_stand_in
 from fedgen.custom.origin import is_user_code
 
 RESOURCES = ("_thread.lock", "_thread.RLock", "_csv.writer")
@@ -163,7 +163,7 @@ class VariableReader(Hasher):
 
     def _hash_variable(self, name: str) -> str:
         self._current_variable = name
-        if isinstance(self._work_list[name], LeftOutSamples):
+        if is_stand_in(self._work_list[name]):
             return ""
         try:
             return self.digest(self._work_list[name]).hex()[:12]
