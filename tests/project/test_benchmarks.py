@@ -131,6 +131,8 @@ def test_tiny_preset_of_language_models_prints_its_tables() -> None:
             "fedgen, peft object",
             "weighted Flag",
             "Ray with two workers",
+            "causal model",
+            "epsilon 8",
         ),
     )
 
