@@ -65,6 +65,8 @@ class ReadingRules:
     simplifies_chat_clients = FromReading(3)
     follows_text_class_labels = FromReading(5)
     """In a `ClassLabel`, -1 is a missing label, and a class without samples keeps its output of the model."""
+    follows_text_parquet_labels = FromReading(6)
+    """The `ClassLabel` of a Parquet file counts like that of a `datasets.Dataset`."""
 
     # Tables
     parses_table_cells = FromReading(2)
@@ -85,6 +87,7 @@ class ReadingRules:
     """A feature's rare categories become one, unless a schema declares them or `model.weights` has their features."""
     keeps_named_categories = FromReading(8)
     """A column in both `categorical` and `keep` is not merged, and a merge that would erase a column is refused."""
+    follows_table_parquet_labels = FromReading(8)
 
     # Images of the Hub
     follows_hub_class_labels = FromReading(3)
@@ -126,4 +129,4 @@ class ReadingRules:
     encodes_current_labels_and_domains = FromReading(8)
     """Before, imported data sets, images and tables were read by the rules of fedgen 0.9."""
     encodes_current_categories = FromReading(9)
-    """Before, tables were read by the rules of fedgen 0.10."""
+    """Before, tables and texts were read by the rules of fedgen 0.10."""

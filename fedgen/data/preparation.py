@@ -22,10 +22,12 @@ from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import GivenLabels, Targets
 from fedgen.contracts.text_model import TextForm
+from fedgen.data.class_labels import MISSING_LABEL, warn_of_missing_labels
 from fedgen.data.intake import SKIP, ArrayInputReader
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import answers, parse_yes_no, reading
+from fedgen.files.parquet import class_names_in
 from fedgen.files.table import NAMELESS, number, place_of
 from fedgen.lazy_samples import SMALL_BYTES
 
@@ -275,7 +277,8 @@ def read_labelled(
     errors = ErrorCollector()
     remarks: dict[str, None] = {}  # an ordered set
     try:
-        for raw in preparation.intake.read_labelled(path, folder):
+        for read in preparation.intake.read_labelled(path, folder):
+            raw = _with_class_names(preparation, read, path)
             if every_row and raw.blank.any():
                 errors.lines.append(f"{path}: {int(raw.blank.sum()):,} rows would be left out; fill their empty cells")
             with errors.collecting():
@@ -289,7 +292,7 @@ def read_labelled(
         if not is_about_target:
             with errors.collecting():
                 for raw in preparation.intake.read(path, True, folder):
-                    _targets(preparation, raw, path)
+                    _targets(preparation, _with_class_names(preparation, raw, path), path)
 
     # The readers word their remedies for prediction, with options that a participant does not have.
     instead = AGREED if preparation.target else "or leave such samples out"
@@ -312,6 +315,23 @@ def read_labelled(
         schema=schema,
         remarks=tuple(remarks),
         intake=preparation.intake,
+    )
+
+
+def _with_class_names(preparation: Preparation, raw: RawSamples, path: Path) -> RawSamples:
+    """Replace the numbers of a Parquet file's `ClassLabel` by its names, and leave out its rows without a label."""
+    column, targets = preparation.target, preparation.targets
+    names = class_names_in(path, column)
+    if not names or column not in raw.beside or str(MISSING_LABEL) in targets.names:
+        return raw
+    cells = _cells(column, raw.beside, path)
+    is_labelled = np.array(cells) != str(MISSING_LABEL)
+    by_number = {str(number): name for number, name in enumerate(names) if targets.has_declared_order}
+    return replace(
+        raw,
+        beside={**raw.beside, column: [by_number.get(cell, cell) for cell in cells]},
+        blank=raw.blank | ~is_labelled,
+        remarks=(*raw.remarks, *warn_of_missing_labels(str(path), is_labelled)),
     )
 
 

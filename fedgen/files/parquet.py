@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -52,6 +53,18 @@ def parquet_records(path: Path) -> list[dict[str, Any]]:
     parquet = _library(path)
     with _naming_errors(path):
         return list(with_retries(lambda: parquet.read_table(path)).to_pylist())
+
+
+def class_names_in(path: Path, column: str) -> list[str]:
+    """Return the class names of a `ClassLabel` column that Hugging Face has saved; none for other columns and files."""
+    if path.suffix.lower() not in SUFFIXES or not path.is_file():
+        return []
+    parquet = _library(path)
+    with _naming_errors(path):
+        metadata = with_retries(lambda: parquet.read_schema(path)).metadata or {}
+        features = json.loads(metadata.get(b"huggingface", "{}")).get("info", {}).get("features", {})
+    feature = features.get(column)
+    return [*feature["names"]] if isinstance(feature, dict) and feature.get("_type") == "ClassLabel" else []
 
 
 def _library(path: Path) -> Any:

@@ -97,6 +97,18 @@ def chooses_categories(tables: Tables) -> bool:
     return dataset.get("name") == "table" and (names_columns or has_start_weights(tables))
 
 
+def may_read_parquet(tables: Tables) -> bool:
+    """Return whether a table or texts may come from Parquet files, which can declare their classes."""
+    dataset = dataset_before_encoding(tables)
+    paths = str([dataset.get(key) for key in ("path", "train", "test")]).lower()
+    has_files = dataset.get("name") in ("table", "text", "tokenised")
+    return has_files and (".parquet" in paths or ".pq" in paths or may_list_client_files(tables))
+
+
+def chooses_categories_or_may_read_parquet(tables: Tables) -> bool:
+    return chooses_categories(tables) or may_read_parquet(tables)
+
+
 def trains_on_own_texts(tables: Tables) -> bool:
     """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
     return not is_part_of_banking77(dataset_before_encoding(tables).get("train", "banking77/train.csv"))

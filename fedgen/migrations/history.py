@@ -180,8 +180,13 @@ HISTORY: tuple[SettingChange, ...] = (
     Since("0.10", "dataset.encoding", of=("chat", "corpus", "table", *LABELLED_TEXTS), before=None),
     Since("0.10", "byzantine.acts_on", before="model"),
     # 0.11
-    DefaultChanged("0.11", "dataset.reading", of=("table",), before=7, where=conditions.chooses_categories),
-    DefaultChanged("0.11", "dataset.reading", of=("encoded",), before=8, where=conditions.chooses_categories),
+    DefaultChanged("0.11", "dataset.reading", of=LABELLED_TEXTS, before=5, where=conditions.may_read_parquet),
+    DefaultChanged(
+        "0.11", "dataset.reading", of=("table",), before=7, where=conditions.chooses_categories_or_may_read_parquet
+    ),
+    DefaultChanged(
+        "0.11", "dataset.reading", of=("encoded",), before=8, where=conditions.chooses_categories_or_may_read_parquet
+    ),
     DefaultChanged("0.11", "training.auto_optimizer", before=None, now=FOR_REGRESSION, where=derives_rate),
     DefaultChanged("0.11", "training.auto_schedule", before=None, now=FOR_REGRESSION, where=derives_schedule),
 )
@@ -193,7 +198,7 @@ def changes_of(owner: str, name: str = "") -> Mapping[str, list[SettingChange]]:
     """Return {key: its changes} for a table of the experiment, or for the component `name` of a kind.
 
     >>> [change.version for change in changes_of("dataset", "text")["reading"]]
-    ['0.6', '0.9']
+    ['0.6', '0.9', '0.11']
     """
     changes: dict[str, list[SettingChange]] = {}
     for change in HISTORY:

@@ -58,6 +58,9 @@ SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus":
 SIXTH_READINGS = {"table": 5, "text": 4, "tokenised": 4, "corpus": 3, "chat": 2}
 """The same for its reading 6."""
 
+EIGHTH_READINGS = {"table": 7, "text": 5, "tokenised": 5}
+"""The same for its reading 8."""
+
 PART_BYTES = 512 << 20
 """The size of the samples that are sent to a worker at a time."""
 
@@ -172,8 +175,8 @@ class Encoded(Source):
                 getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2)
             ):
                 table = {"reading": 6} | table
-        if table["name"] == "table" and not ReadingRules(self.reading).encodes_current_categories:
-            table = {"reading": 7} | table
+        if table["name"] in EIGHTH_READINGS and not ReadingRules(self.reading).encodes_current_categories:
+            table = {"reading": EIGHTH_READINGS[str(table["name"])]} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
 

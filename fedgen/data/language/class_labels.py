@@ -1,4 +1,4 @@
-"""Joins the label columns of `datasets.Dataset`s by the class names of their `ClassLabel`s."""
+"""Joins the label columns of `datasets.Dataset`s and Parquet files by the class names of their `ClassLabel`s."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.amounts import quote_names
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.custom import objects
 from fedgen.custom.records import LabelledRecords
 from fedgen.data.class_labels import MISSING_LABEL, check_labelled, warn_of_missing_labels
@@ -19,11 +20,14 @@ from fedgen.data.client_files import DataFile
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import TextFiles
 from fedgen.errors import SettingError
+from fedgen.files.parquet import class_names_in
 
 
-def declared_classes(file: DataFile, column: str) -> Sequence[str]:
-    """Return the class names of a `ClassLabel` column; none for any other column, or for a file."""
-    records = objects.get(file.source) if isinstance(file.source, str) else None
+def declared_classes(file: DataFile, column: str, reading: int) -> Sequence[str]:
+    """Return the class names of a `ClassLabel` column, and none for any other column."""
+    if not isinstance(file.source, str):
+        return class_names_in(file.source, column) if ReadingRules(reading).follows_text_parquet_labels else ()
+    records = objects.get(file.source)
     return records.class_names.get(column, ()) if isinstance(records, LabelledRecords) else ()
 
 
@@ -69,31 +73,3 @@ def number_declared(
     numbers, indices = np.unique(np.concatenate([training, test]).astype(np.int64), return_inverse=True)
     y, test_y = torch.from_numpy(indices).split([len(training), len(test)])
     return tuple(map(str, numbers)), y, test_y
-
-
-def join_classes(parts: Sequence[tuple[Sequence[str], Sequence[str]]]) -> tuple[list[str], dict[str, str]]:
-    """Give each class one number. `parts` has the labels and the declared class names of each file.
-
-    Returns the labels of all files as these numbers, and the name of each number. The first declaration gives the
-    order. Files without one have either the names or the numbers of the classes.
-
-    >>> join_classes([(["0", "1"], ["yes", "no"]), (["0"], ["no", "yes"]), (["yes"], [])])
-    (['0', '1', '1', '0'], {'0': 'yes', '1': 'no'})
-    """
-    numbers: dict[str, str] = {}
-    renumberings = []
-    for _, names in parts:
-        known = {name.casefold(): name for name in numbers if name not in names}
-        spellings = (name if name in numbers else known.get(name.casefold(), name) for name in names)
-        renumberings.append(
-            {str(own): numbers.setdefault(name, str(len(numbers))) for own, name in enumerate(spellings)}
-        )
-    undeclared = {label for labels, names in parts if not names for label in labels}
-    are_numbers = undeclared <= {*numbers.values()} and not undeclared <= numbers.keys()
-    by_name = {} if are_numbers else numbers
-    joined = [
-        (renumbering or by_name).get(label, label)
-        for (labels, _), renumbering in zip(parts, renumberings, strict=True)
-        for label in labels
-    ]
-    return joined, {number: name for name, number in numbers.items()}

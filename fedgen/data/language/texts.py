@@ -22,11 +22,11 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
-from fedgen.data.class_labels import warn_of_unrelated_classes, with_original_places
+from fedgen.data.class_labels import join_classes, warn_of_unrelated_classes, with_original_places
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
-from fedgen.data.language.class_labels import declared_classes, join_classes, number_declared, without_missing_labels
+from fedgen.data.language.class_labels import declared_classes, number_declared, without_missing_labels
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import TextFiles, TextSource
 from fedgen.data.targets import checked_class_indices, labels_as_read
@@ -160,9 +160,9 @@ class Sentences(TextSource):
         Field(description="type of the labels; auto: numbers if model.loss is one of regression"),
     ] = "auto"
     reading: Annotated[
-        Literal[1, 2, 3, 4, 5],
-        Field(description="version of the rules for reading samples; 1 to 4 reproduce older runs"),
-    ] = 5
+        Literal[1, 2, 3, 4, 5, 6],
+        Field(description="version of the rules for reading samples; 1 to 5 reproduce older runs"),
+    ] = 6
 
     @property
     def simplifies_clients(self) -> bool:
@@ -188,7 +188,9 @@ class Sentences(TextSource):
         read = TextColumns.read(files, self.columns, self.reading, has_labels=True)
 
         # A file may declare its class names as a `ClassLabel` of Hugging Face, in which -1 marks a missing label.
-        declared = [declared_classes(file, self.label) for file in (*files.train.files, *files.test.files)]
+        declared = [
+            declared_classes(file, self.label, self.reading) for file in (*files.train.files, *files.test.files)
+        ]
         follows_class_labels = any(declared) and ReadingRules(self.reading).follows_text_class_labels
         is_labelled = np.ones(0, np.bool_)
         if follows_class_labels:
@@ -259,7 +261,7 @@ PLAIN = (".txt", ".text")
 class TextInputReader(InputReader):
     """Reads new texts from `column`, and their classes from `label`."""
 
-    what: ClassVar[str] = "texts: a .csv, .tsv or .xlsx file, or a .txt file with one a line"
+    what: ClassVar[str] = "texts: a .csv, .tsv, .xlsx or .parquet file, or a .txt file with one a line"
 
     column: str
     label: str

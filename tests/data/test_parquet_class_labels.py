@@ -1,0 +1,102 @@
+"""A Parquet file of Hugging Face keeps the class names and the missing label -1 of its `ClassLabel`."""
+
+import json
+
+import pytest
+import torch
+
+import fedgen
+from fedgen.data.language.texts import Tokenizer
+from fedgen.data.preparation import read_labelled
+from fedgen.server.run.trained.trained_model import read_preparation
+
+pa = pytest.importorskip("pyarrow")
+pq = pytest.importorskip("pyarrow.parquet")
+
+
+class Letters(Tokenizer):
+    def names(self, folder):
+        return tuple(map(chr, range(128)))
+
+    def encode(self, texts, folder):
+        return ([*text.encode()] for text in texts)
+
+
+NAMES = ["none", "mild", "severe"]
+DATASETS = {
+    "text": lambda path: {"name": "tokenised", "train": path, "label": "label", "tokenizer": Letters, "length": 4},
+    "table": lambda path: {"name": "table", "path": path, "label": "label", "ignore": ["text"]},
+}
+each_dataset = pytest.mark.parametrize("name", DATASETS)
+
+
+def save(path, names=NAMES, unlabelled=10):
+    """Save 60 labelled rows, whose text and size tell their class, with the metadata that `datasets` writes."""
+    classes = [NAMES[row % 3] for row in range(60 + unlabelled)]
+    columns = {
+        "text": [f"{name} pain" for name in classes],
+        "size": [NAMES.index(name) + row / 1000 for row, name in enumerate(classes)],
+        "label": [names.index(name) for name in classes[:60]] + [-1] * unlabelled,
+    }
+    features = {"text": {"dtype": "string", "_type": "Value"}, "label": {"names": names, "_type": "ClassLabel"}}
+    pq.write_table(pa.table(columns, metadata={"huggingface": json.dumps({"info": {"features": features}})}), path)
+    return str(path)
+
+
+class Linear(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(1, 3)
+
+    def forward(self, x):
+        return super().forward(x[:, :1].float())
+
+
+def experiment(dataset, **tables):
+    tables = {"model": {"name": Linear}, "federation": {"rounds": 1}, "runtime": {"backend": "serial"}} | tables
+    return fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "iid"}, **tables)
+
+
+def labels_by_input(dataset):
+    inputs = dataset.x.floor() if dataset.schema else dataset.x
+    return {(*x.tolist(), y) for x, y in zip(inputs, dataset.y.tolist(), strict=True)}
+
+
+@each_dataset
+def test_the_classes_have_their_names_and_order_and_unlabelled_rows_are_left_out(tmp_path, name):
+    dataset = fedgen.load_data(experiment(DATASETS[name](save(tmp_path / "pain.parquet"))))
+    assert dataset.classes == tuple(NAMES)
+    assert len(dataset.y) + len(dataset.test_y) == 60
+    assert any("10 of 70 samples have the label -1" in remark for remark in dataset.remarks)
+
+
+@each_dataset
+def test_the_files_of_clients_are_joined_by_name(tmp_path, name):
+    paths = [save(tmp_path / "a.parquet"), save(tmp_path / "b.parquet", NAMES[::-1])]
+    dataset = fedgen.load_data(experiment(DATASETS[name](paths)))
+    assert dataset.classes == tuple(NAMES)
+    assert len(labels_by_input(dataset)) == 3
+
+
+@each_dataset
+def test_a_regression_gets_the_numbers_of_the_labelled_rows(tmp_path, name):
+    dataset = DATASETS[name](save(tmp_path / "pain.parquet")) | {"kind": "numbers"}
+    loaded = fedgen.load_data(experiment(dataset, model={"name": Linear, "loss": "mse"}))
+    assert len(loaded.y) + len(loaded.test_y) == 60
+    assert len(loaded.y.unique()) == 3
+
+
+@pytest.mark.parametrize(("name", "reading"), [("text", 5), ("table", 7)])
+def test_a_stored_run_keeps_the_classes_of_its_weights(tmp_path, name, reading):
+    dataset = DATASETS[name](save(tmp_path / "pain.parquet")) | {"reading": reading}
+    assert fedgen.load_data(experiment(dataset)).classes == ("-1", "0", "1", "2")
+
+
+@pytest.mark.parametrize(("name", "unlabelled"), [("text", 10), ("table", 0)])
+def test_a_participant_may_number_the_classes_differently(tmp_path, name, unlabelled):
+    settings = experiment(DATASETS[name](save(tmp_path / "pain.parquet")), tracking={"report": False})
+    result = fedgen.run(settings, tmp_path / "run", progress=False)
+    assert result.classes == tuple(NAMES)
+    assert len(fedgen.predict(result, tmp_path / "pain.parquet").labels) == 70
+    save(tmp_path / "site.parquet", NAMES[::-1], unlabelled)
+    site = read_labelled(read_preparation(result.folder, settings), tmp_path / "site.parquet", tmp_path)
+    assert site.y.tolist() == [0, 1, 2] * 20
