@@ -93,7 +93,7 @@ def _has_builtin_network(tables: Tables) -> bool:
     return model.get("output") == "linear" and not is_custom
 
 
-def _has_remote_samples(tables: Tables) -> bool:
+def has_remote_samples(tables: Tables) -> bool:
     return get(tables, "data.dataset.name") in ("sites", "app")
 
 
@@ -102,7 +102,7 @@ def may_standardise_inputs(tables: Tables) -> bool:
     has_ggeur = any(get(wrapper, "pooling") for wrapper in get(tables, "training.wrappers", ()))
     has_raw_embeddings = has_ggeur and get(tables, "data.dataset.norm") in (None, "none")
     is_unscaled = (reads_table(tables) or has_raw_embeddings) and _has_builtin_network(tables)
-    return (is_unscaled or bool(get(tables, "model.weights"))) and not _has_remote_samples(tables)
+    return (is_unscaled or bool(get(tables, "model.weights"))) and not has_remote_samples(tables)
 
 
 def loss_name(tables: Tables) -> object:
@@ -113,7 +113,7 @@ def may_standardise_targets(tables: Tables) -> bool:
     """Return whether the default of `data.standardise_targets` may have an effect."""
     has_own_loss = loss_name(tables) != "cross_entropy" or get(tables, "training.compute_loss")
     is_unscaled = is_regression_loss(loss_name(tables)) and _has_builtin_network(tables)
-    return (is_unscaled or bool(has_own_loss and get(tables, "model.weights"))) and not _has_remote_samples(tables)
+    return (is_unscaled or bool(has_own_loss and get(tables, "model.weights"))) and not has_remote_samples(tables)
 
 
 def derives_f(tables: Tables) -> bool:

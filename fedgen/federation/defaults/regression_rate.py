@@ -8,7 +8,7 @@ import torch
 
 from fedgen.basics.json_types import Table
 from fedgen.contracts.dataset import Dataset
-from fedgen.federation.data.standardising import is_private
+from fedgen.federation.data.scaling_constants import is_private
 from fedgen.federation.measures import find_measure
 from fedgen.lazy_samples import subset
 from fedgen.settings.experiment import Experiment, with_values

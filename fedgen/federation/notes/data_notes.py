@@ -17,7 +17,7 @@ from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.federation import Federation
-from fedgen.federation.data.standardising import is_private
+from fedgen.federation.data.scaling_constants import is_private
 from fedgen.federation.trials.input_trial import has_custom_networks
 from fedgen.lazy_samples import chunks, is_random
 from fedgen.settings.predicates import DENSE_MODELS

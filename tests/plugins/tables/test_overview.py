@@ -10,7 +10,7 @@ from data_files import load, write
 
 from fedgen import Result
 from fedgen.basics.column_summary import lines
-from fedgen.federation.data.standardising import differs_in_size
+from fedgen.federation.data.scaling_constants import differs_in_size
 from fedgen.plugins.tables.drafting.draft import draft_schema
 from fedgen.server.cli import main
 

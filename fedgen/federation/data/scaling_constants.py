@@ -1,0 +1,96 @@
+"""The constants of the default scaling: of a declared range, or else of the samples, unless the run is private."""
+
+from __future__ import annotations
+
+from math import sqrt
+
+import torch
+from torch import Tensor
+
+from fedgen import registry
+from fedgen.basics.scaling import Scaling
+from fedgen.contracts import Method
+from fedgen.contracts.dataset import FAR, Dataset
+from fedgen.federation.trials.own_scaling import scales_inputs_itself
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.label_kinds import has_threshold
+from fedgen.settings.predicates import has_privacy
+
+LARGE = 2.0
+"""The root mean square above which a column counts as large."""
+
+
+def input_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None:
+    """Return the statistics of the features, unless they need none, or the run may read none."""
+    if dataset.x.dim() != 2 or not dataset.x.is_floating_point():
+        return None
+    if dataset.schema is None:
+        return None if is_private(experiment) else dataset.measured_scaling
+    unknown = Scaling(dataset.x.new_zeros(dataset.input_shape), dataset.x.new_ones(dataset.input_shape))
+    scaling = dataset.schema.scaling(unknown) if is_private(experiment) else dataset.measured_scaling
+    numbers = _numeric_features(dataset)
+    is_large = (scaling.mean.hypot(scaling.deviation)[numbers] > LARGE).any()
+    if not (is_large or differs_in_size(dataset, scaling)):
+        return None
+    return None if experiment.training.compute_loss and scales_inputs_itself(experiment, dataset, scaling) else scaling
+
+
+def differs_in_size(dataset: Dataset, scaling: Scaling | None = None) -> bool:
+    """Return whether the standard deviations of a table's columns are far from each other, or from 1."""
+    numbers = _numeric_features(dataset)
+    sizes = [1.0, *((scaling or dataset.measured_scaling).deviation[numbers].tolist() if numbers else ())]
+    return bool(max(sizes) > FAR * min(sizes))
+
+
+def _numeric_features(dataset: Dataset) -> list[int]:
+    columns = dataset.schema.columns if dataset.schema and dataset.x.is_floating_point() else ()
+    return [each.first for each in columns if each.role == "feature" and each.kind not in ("category", "yes/no")]
+
+
+def target_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None:
+    """Return the statistics [outputs] of the targets, unless the run may read none."""
+    if declared := _declared_range(dataset):
+        low, high = declared  # as if uniform, like the features
+        return Scaling(torch.tensor([(low + high) / 2]), torch.tensor([(high - low) / sqrt(12) or 1.0]))
+    if is_private(experiment):
+        return None
+    # A threshold is there for outliers, which must not set the size of the steps either.
+    return (Scaling.of_quartiles if has_threshold(experiment.model.loss_name) else Scaling.of)(flat_targets(dataset))
+
+
+def is_far_off(experiment: Experiment, earlier: Scaling, dataset: Dataset) -> bool:
+    """Return whether the targets have another size than the earlier ones, with and without their outliers."""
+    if is_private(experiment):
+        declared = _declared_range(dataset)
+        return declared is not None and not declared[0] <= float(earlier.mean) <= declared[1]
+
+    def differs(now: Scaling) -> bool:
+        spread = torch.maximum(now.deviation / earlier.deviation, earlier.deviation / now.deviation)
+        return bool((((now.mean - earlier.mean).abs() > FAR * earlier.deviation) | (spread > FAR)).any())
+
+    y = flat_targets(dataset)
+    return differs(Scaling.of(y)) and differs(Scaling.of_quartiles(y))
+
+
+def _declared_range(dataset: Dataset) -> tuple[float, float] | None:
+    columns = dataset.schema.columns if dataset.schema else ()
+    declared = [each for each in columns if each.role == "target" and each.declared and each.low is not None]
+    return (declared[0].usual or (declared[0].low, declared[0].high)) if declared else None
+
+
+def flat_targets(dataset: Dataset) -> Tensor:
+    return dataset.y.reshape(len(dataset.y), -1).double()
+
+
+def is_private(experiment: Experiment) -> bool:
+    """Return whether the run adds noise, whose guarantee would not cover statistics of all samples."""
+    training = experiment.training
+    classes: list[type] = [registry.declared_class("method", training.method.name)]
+    classes += [registry.declared_class("wrapper", each.name) for each in training.wrappers]
+    return has_privacy(experiment.model_dump()) or any(map(_reports_own_noise, classes))
+
+
+def _reports_own_noise(component: type) -> bool:
+    """Return whether the user's part of a method or wrapper reports a privacy cost. Built-in ones have an `epsilon`."""
+    custom = [each for each in component.__mro__ if not each.__module__.startswith("fedgen.")]
+    return any({Method.spent.__name__, Method.planned.__name__} & vars(each).keys() for each in custom)
