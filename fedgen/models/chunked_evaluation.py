@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.machine.device import HOST, OutOfMemory, gpu_errors
+from fedgen.machine.host_copies import select
+from fedgen.models.length_groups import length_groups
 from fedgen.parameters import Tensors
 
 Forward = Callable[[Tensor], Tensor]
 
 TOKENS = 4096
 """Tokens that a model reads at once in evaluation: those of more samples leave the cache, and fill gigabytes."""
+
+LOGITS = 1 << 25
+"""The most logits of all tokens that are computed at once, unless one sample has more: 128 MiB."""
 
 PIXELS, PIXELS_ON_GPU = 1 << 17, 1 << 22
 """The number of image values that a model reads at once in evaluation."""
@@ -26,16 +31,24 @@ def _is_text(x: Tensor) -> bool:
     return not x.is_floating_point() and x.dim() > 1
 
 
-def evaluation_batch_size(x: Tensor, on_gpu: bool) -> int:
+def tokens_at_once(module: nn.Module, y: Tensor) -> int:
+    """Return the tokens of one part. With targets y[s, t] for each token, they follow the vocabulary."""
+    if y.dim() == 1:
+        return TOKENS
+    vocabulary = max((len(weight) for weight in module.parameters() if weight.dim() == 2), default=1)
+    return min(TOKENS, LOGITS // max(1, vocabulary))
+
+
+def evaluation_batch_size(x: Tensor, on_gpu: bool, tokens: int = TOKENS) -> int:
     """Texts or images like x[s, ...] that make one part."""
     if _is_text(x):
-        return max(1, TOKENS // x.shape[-1])
+        return max(1, tokens // x.shape[-1])
     return max(IMAGES_LEAST, (PIXELS_ON_GPU if on_gpu else PIXELS) // max(1, x[:1].numel()))
 
 
-def samples_at_once(forward: Forward, x: Tensor, changes_itself: bool = False) -> int:
+def samples_at_once(forward: Forward, x: Tensor, changes_itself: bool = False, tokens: int = TOKENS) -> int:
     """Return the part size for x[s, ...]: all, except for texts and batch-independent images of a stateless module."""
-    size = evaluation_batch_size(x, on_gpu=x.device != HOST)
+    size = evaluation_batch_size(x, x.device != HOST, tokens)
     if _is_text(x):
         return size
     if x.dim() < 4 or changes_itself or len(x) <= 2 * size:
@@ -54,10 +67,22 @@ def measured_in_parts(
         here = slice(first, first + at_once)
         try:
             with gpu_errors():
-                parts.append(measures(forward(x[here]), y[here]))
+                parts.append(measures(forward(select(x, here)), select(y, here)))
             first += at_once
         except OutOfMemory:
             at_once = min(at_once, len(x) - first) // 2
             if not at_once:
                 raise
     return parts[0] if len(parts) == 1 else {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+
+
+def measured_by_length(
+    module: nn.Module, measure: Callable[[Tensor, Tensor], Tensors], x: Tensor, y: Tensor, tokens: int
+) -> Tensors:
+    """Measure {name: [s, ...]} in parts of similar length and at most so many tokens, and keep the samples' order."""
+    groups = length_groups(module, x, y)
+    parts = [measured_in_parts(lambda x: x, measure, each.x, each.y, max(1, tokens // each.length)) for each in groups]
+    if len(parts) == 1:
+        return parts[0]
+    places = torch.cat([group.rows for group in groups]).argsort()
+    return {name: select(torch.cat([part[name] for part in parts]), places) for name in parts[0]}

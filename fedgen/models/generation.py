@@ -13,8 +13,9 @@ from torch import Tensor, nn
 
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.language.chat_format import Decoding
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, to_without_waiting
 from fedgen.machine.fast_layers import fast_layers
+from fedgen.machine.host_copies import readable, with_host_copy
 from fedgen.models.hub.task_modules import NO_TOKEN, LanguageModel
 
 Call = Callable[..., Any]
@@ -28,11 +29,13 @@ def at_scored_tokens(call: Call, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
 
     k is the largest number of scored tokens in a sample. Samples with fewer have IGNORED as their last targets.
     """
-    ignored = y == IGNORED
+    ignored = readable(y) == IGNORED
     most = max(1, y.shape[1] - int(ignored.sum(1).min()))
     positions = ignored.byte().argsort(dim=1, stable=True)[:, :most]
-    targets = y.gather(1, positions)
-    return call(x, positions.masked_fill(targets == IGNORED, 0)), targets
+    targets = readable(y).gather(1, positions)
+    wanted = positions.masked_fill(targets == IGNORED, 0)
+    outputs = call(x, with_host_copy(to_without_waiting(wanted, y.device), wanted))
+    return outputs, to_without_waiting(targets, y.device)
 
 
 def scored_lengths(y: Tensor) -> Tensor:
@@ -56,14 +59,20 @@ def generate(
     prompts: Sequence[Sequence[int]],
     decoding: Decoding,
     device: torch.device = HOST,
+    rows_at_once: int = PROMPTS_AT_ONCE,
 ) -> list[list[int]]:
-    """Return the tokens that greedy decoding with the forward pass `call` appends to each prompt, while they fit."""
+    """Return the tokens that greedy decoding with the forward pass `call` appends to each prompt, while they fit.
+
+    `rows_at_once` limits the batches of a module that gives the logits of all positions in every step.
+    """
     limits = [min(decoding.max_new_tokens, room_after(module, width, len(prompt))) for prompt in prompts]
     order = sorted(range(len(prompts)), key=lambda row: len(prompts[row]))
     answers: list[list[int]] = [[] for _ in prompts]
     needs_equal_lengths = isinstance(module, LanguageModel) and not module.batches_any_lengths
-    at_once = 1 if isinstance(module, LanguageModel) and not module.generates_in_batches else PROMPTS_AT_ONCE
-    decode = call if isinstance(module, LanguageModel) else partial(_without_cache, call, width)
+    if isinstance(module, LanguageModel):
+        decode, at_once = call, PROMPTS_AT_ONCE if module.generates_in_batches else 1
+    else:
+        decode, at_once = partial(_without_cache, call, width), min(rows_at_once, PROMPTS_AT_ONCE)
 
     def batch_key(row: int) -> tuple[int, int | None]:
         """Prompts share a batch if they get as many new tokens and, where the model needs it, are equally long."""

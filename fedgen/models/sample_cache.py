@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.overflow import Bytes, Overflow
+from fedgen.machine.host_copies import readable, select
 
 MAX_BYTES_IN_MEMORY = 1 << 30
 """Bytes that a process keeps in memory; more go to disk."""
@@ -103,12 +104,12 @@ def is_solid(tensor: Tensor) -> bool:
 
 def key_of(x: Tensor) -> Key:
     """Return the cache key of a whole batch."""
-    return keys_of(x[None])[0]
+    return keys_of(select(x, None))[0]
 
 
 def keys_of(x: Tensor) -> list[Key]:
     """Return the key of each of the samples x[b, ...], with one copy to the host."""
-    contents = x.detach().cpu().contiguous().view(len(x), -1).view(torch.uint8).numpy()
+    contents = readable(x).detach().cpu().contiguous().view(len(x), -1).view(torch.uint8).numpy()
     is_mixed = torch.is_autocast_enabled(x.device.type)
     return [(is_mixed, blake2b(content.data, digest_size=16).digest()) for content in contents]
 

@@ -23,6 +23,7 @@ from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
+from fedgen.models.length_groups import length_groups
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel
@@ -30,7 +31,7 @@ from fedgen.parameters import Array
 from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
 from fedgen.training.engines.stacked import leaves_of, network_of
-from fedgen.training.loader import client_batches, lockstep_batches
+from fedgen.training.loader import Batch, client_batches, lockstep_batches
 from fedgen.training.trainer import Trainer
 
 WeightsCheck = Callable[[int], None]
@@ -123,14 +124,14 @@ class ModuleProbe:
 
     def _measure_client(self, replica: Replica, step: int, client: int, x: Tensor, y: Tensor) -> tuple[Array, float]:
         """Measure on one batch. If the model raises an error, that is deferred until the perturbation is undone."""
-        x = self._model.arrange(x)  # into the module's memory format
+        passes = self._split(self._model.arrange(x), y)  # in the module's memory format
         errors: list[Exception] = []
 
         def compute_loss() -> Tensor:
             if not errors:
                 seed_rng(self._model.seed)  # all losses of a random module get the same random numbers
                 try:
-                    return self._compute_batch_loss(x, y)
+                    return self._compute_batch_loss(passes)
                 except Exception as error:
                     errors.append(error)
             return torch.full((), nan, device=y.device)
@@ -143,23 +144,28 @@ class ModuleProbe:
             raise errors.pop()
         return numbers_and_loss
 
-    def _compute_batch_loss(self, x: Tensor, y: Tensor) -> Tensor:
-        """Compute the loss of a batch, in forward passes of at most `micro_batch_size` samples."""
-        model = self._model
+    def _split(self, x: Tensor, y: Tensor) -> list[Batch]:
+        """Return the passes of every loss of a batch: groups of texts of similar length, or else micro-batches."""
         size = self._micro_batch_size
+        if self._model.ignores_padding:
+            return [(group.x, group.y) for group in length_groups(self._model.scratch, x, y, size)]
+        return [(x, y)] if size is None else list(zip(x.split(size), y.split(size), strict=True))
+
+    def _compute_batch_loss(self, passes: list[Batch]) -> Tensor:
+        model = self._model
         compute = partial(model.batch_loss, model.scratch)
-        if size is None or len(y) <= size:
-            return self._lower_blocks.compute_loss(0, partial(compute, x, y))
+        if len(passes) == 1:
+            return self._lower_blocks.compute_loss(0, partial(compute, *passes[0]))
         (objective,) = model.objectives
-        weights = torch.ones(len(y), device=y.device) if objective.weigh is None else objective.weigh(y)
+        weigh = objective.weigh or (lambda y: torch.ones(len(y), device=y.device))
+        weights = [weigh(y) for _, y in passes]
         loss_sums = []
-        micro_batches = zip(weights.double().split(size), x.split(size), y.split(size), strict=True)
-        for index, (micro_weights, micro_x, micro_y) in enumerate(micro_batches):
-            total_weight = micro_weights.sum()
+        for index, (micro_weights, (micro_x, micro_y)) in enumerate(zip(weights, passes, strict=True)):
+            total_weight = micro_weights.double().sum()
             loss_sum = total_weight * self._lower_blocks.compute_loss(index, partial(compute, micro_x, micro_y))
             # If no sample counts, as when all targets are ignored, the mean loss is NaN.
             loss_sums.append(torch.where(total_weight == 0, 0.0, loss_sum))
-        return torch.stack(loss_sums).sum() / weights.sum()
+        return torch.stack(loss_sums).sum() / torch.cat(weights).sum()
 
 
 class StackedProbe:

@@ -27,6 +27,9 @@ from fedgen.training.optimizers import (
     step_without,
 )
 
+FUSED_PARAMETERS = 20_000_000
+"""The number of trained parameters from which Adam's separate passes over them take a tenth of a step."""
+
 
 @dataclass(frozen=True)
 class Pace:
@@ -87,7 +90,8 @@ def optimizer_steps_of(
     paces: Mapping[str, Pace] | None = None,
 ) -> tuple[OptimizerStep, ...]:
     """Return the optimiser steps of a minibatch: one for each named objective, or for every objective of the model."""
-    if len(model.objectives) > 1 or model.device != HOST:  # others keep the arithmetic of their published results
+    is_large = model.parameters.size >= FUSED_PARAMETERS
+    if len(model.objectives) > 1 or model.device != HOST or is_large:  # others keep their published results
         optimizer = fuse_optimizer(optimizer)
     steps = []
     for objective in model.objectives:

@@ -12,6 +12,7 @@ from torch import Tensor
 from fedgen.contracts import Samples
 from fedgen.lazy_samples import read_ahead, reads_on_demand
 from fedgen.machine.device import HOST, on_host, to_device_of
+from fedgen.machine.host_copies import with_host_copy
 from fedgen.parameters import Array
 from fedgen.training.augment import SampleDraws
 from fedgen.training.batches import Batches
@@ -49,8 +50,11 @@ def _to_read(wanted: Sequence[Wanted]) -> Iterator[tuple[Tensor, Array | None]]:
         yield own.view(places.shape), None if draws is None else draws.reading_seeds
 
 
-def client_batches(samples: Samples, batches: Batches, client: int) -> Iterator[Batch]:
-    """Yield one client's poisoned and augmented x[b, ...], y[b] on the device; a GPU gathers many at once."""
+def client_batches(samples: Samples, batches: Batches, client: int, with_copies: bool = False) -> Iterator[Batch]:
+    """Yield one client's poisoned and augmented x[b, ...], y[b] on the device; a GPU gathers many at once.
+
+    `with_copies` attaches their values on the host, so that a GPU is not waited for in each step.
+    """
     sizes = [size for size in batches.sizes[client].tolist() if size]
     if not sizes:
         return
@@ -69,6 +73,10 @@ def client_batches(samples: Samples, batches: Batches, client: int) -> Iterator[
         all_x, all_y = samples.take(of_group)
         all_x = all_x.cpu() if samples.are_numbers else all_x  # the host reads these samples, and would wait each step
         inputs, targets = all_x.unsafe_split_with_sizes(group), all_y.unsafe_split_with_sizes(group)
+        for parts, whole in (inputs, all_x), (targets, all_y):
+            if with_copies and whole.dim() > 1:
+                for part, copy in zip(parts, on_host(whole).split(group), strict=True):
+                    with_host_copy(part, copy)
         for x, y, own in zip(inputs, targets, of_steps, strict=False):
             yield x if own is None else own.augmented(x), y
 

@@ -196,6 +196,10 @@ class FusedAdam(Adam):
             maximize=False,
         )
 
+    def reference(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        kind = torch.optim.AdamW if self.decoupled else torch.optim.Adam
+        return kind(parameters, self.lr, (self.beta1, self.beta2), self.epsilon, self.weight_decay)
+
 
 def for_objective(optimizer: Optimizer, name: str) -> Optimizer:
     """Return the optimiser of one network of a GAN. Only one of torch depends on the shapes of its parameters."""

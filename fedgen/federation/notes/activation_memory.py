@@ -24,7 +24,7 @@ from fedgen.federation.notes.step_memory import MemoryPlan, count_frozen_bytes
 from fedgen.federation.trials.probing import count_parameters
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.random_generator import own_global_generators
-from fedgen.models.chunked_evaluation import evaluation_batch_size
+from fedgen.models.chunked_evaluation import evaluation_batch_size, tokens_at_once
 from fedgen.models.model import Model
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.engines.cuda_graphs import AsProducts
@@ -108,7 +108,8 @@ def _count_evaluated_at_once(federation: Federation, x: Tensor) -> int:
     largest_set_size = max(len(federation.dataset.test_y), len(federation.validation_indices))
     count = min(largest_set_size, BLOCK)  # a set is evaluated in blocks of so many samples
     if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
-        count = min(count, evaluation_batch_size(x, federation.experiment.training.on_gpu))
+        tokens = tokens_at_once(federation.learner.model.skeleton, federation.dataset.y)
+        count = min(count, evaluation_batch_size(x, federation.experiment.training.on_gpu, tokens))
     return count
 
 

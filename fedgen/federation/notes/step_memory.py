@@ -23,7 +23,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.allocations import AllocationCounter, longest_sample, repeat_sample
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.random_generator import evaluating, isolated_rng
-from fedgen.models.chunked_evaluation import evaluation_batch_size
+from fedgen.models.chunked_evaluation import evaluation_batch_size, tokens_at_once
 from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.lower_blocks import LARGEST_RECORD_BYTES, LowerBlocks
 from fedgen.models.model import Model
@@ -184,7 +184,8 @@ def _step_without_gradients(federation: Federation, model: SavedModel, x: Tensor
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     largest = max(len(federation.dataset.test_y), len(federation.validation_indices))
-    count = min(largest, evaluation_batch_size(x, on_gpu=federation.experiment.training.device != "cpu"))
+    on_gpu = federation.experiment.training.device != "cpu"
+    count = min(largest, evaluation_batch_size(x, on_gpu, tokens_at_once(model.skeleton, y)))
     with torch.no_grad(), isolated_rng(), evaluating(model.module):
         model.batch_loss(model.module, repeat_sample(x, count), repeat_sample(y, count))
 

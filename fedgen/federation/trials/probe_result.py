@@ -45,6 +45,7 @@ class ProbeResult:
         changes_only_weights: Whether training changes nothing but parameters, running statistics and their counters.
         channels_last: Whether the module gets images in torch's channels-last memory format.
         smallest_batch: The fewest samples on which it can train.
+        ignores_padding: Whether texts may pass through it in groups of similar length.
         frozen: The frozen layers whose outputs can be cached.
         engine, engine_reason: The training engine, and why no faster one was chosen.
         form: What the outputs mean, such as logits or probabilities.
@@ -78,6 +79,7 @@ class ProbeResult:
     shift_units: tuple[float, ...] | None = None
     prompts: Mapping[PromptKey, PromptFindings] = field(default_factory=dict)
     model_has_run: bool = True
+    ignores_padding: bool = False
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -99,6 +101,7 @@ class ProbeResult:
             task=model.findings if isinstance(model, TaskModel) else TaskFindings(),
             policy=model.policy,
             reach=model.reach,
+            ignores_padding=model.ignores_padding,
         )
 
     @classmethod
@@ -138,6 +141,7 @@ class ProbeResult:
             changes_only_weights=self.changes_only_weights and not user_names_changing_tensors,
             policy=self.policy or configured_policy,
             reach=self.reach,
+            ignores_padding=self.ignores_padding,
             channels_last=self.channels_last,
             smallest_batch=self.smallest_batch,
         )

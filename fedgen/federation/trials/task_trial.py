@@ -45,14 +45,18 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
     compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
     collate = load_function("data.collate", experiment.data.collate, "samples")
     assert compute_loss is not None
+    batch_size = training.batch_size
+    if dataset.kind == "tokens":  # the logits of a whole batch may not fit in evaluation either
+        batch_size = min(batch_size, training.micro_batch_size or batch_size)
     task = CustomTask(
         criterion_on(compute_loss, model.device),
         collate,
         dataset.samples,
-        training.batch_size,
+        batch_size,
         training.batch_weight,
         has_test_loop=training.evaluate is not None,
         unlabelled=dataset.samples.unlabelled if isinstance(dataset.samples, CustomSamples) else "",
+        row_ends=model.row_ends,
     )
     return model.as_a(SavedTaskModel if isinstance(model, SavedModel) else TaskModel, task=task)
 

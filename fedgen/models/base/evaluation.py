@@ -13,10 +13,11 @@ from torch.func import functional_call
 
 from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.base.flat_model import FlatModel, PerSample
 from fedgen.models.changing_buffers import BATCH_COUNTER
-from fedgen.models.chunked_evaluation import measured_in_parts, samples_at_once
+from fedgen.models.chunked_evaluation import measured_by_length, measured_in_parts, samples_at_once, tokens_at_once
 from fedgen.models.functional import (
     Applied,
     outputs_of_many,
@@ -26,6 +27,7 @@ from fedgen.models.functional import (
 )
 from fedgen.models.generation import generate, scored_lengths
 from fedgen.models.inspection.features import trace_head_call
+from fedgen.models.inspection.padding_trial import reads_texts
 from fedgen.models.objectives import Call
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.tensor_kinds import (
@@ -148,7 +150,7 @@ class EvaluatedModel(FlatModel):
             if self.changes_only_weights:
                 measure = partial(self._measure, self.module, forward, x, y)
             else:  # the passes that choose the size of the parts must not change the tensors that are scored
-                at_once = samples_at_once(partial(self.forward, tensors), x)
+                at_once = samples_at_once(partial(self.forward, tensors), x, tokens=tokens_at_once(self.module, y))
                 measure = partial(self._measure_in_parts, self.module, forward, x, y, at_once)
             yield self._call_with(tensors, measure)
 
@@ -163,17 +165,24 @@ class EvaluatedModel(FlatModel):
             return cast(Tensors, functional_call(Applied(self.module, function), named))
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
-        return self._measure_in_parts(module, forward, x, y, samples_at_once(forward, x, bool(self.changing_attribute)))
+        at_once = samples_at_once(forward, x, bool(self.changing_attribute), tokens_at_once(module, y))
+        return self._measure_in_parts(module, forward, x, y, at_once)
 
     def _measure_in_parts(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor, at_once: int) -> Tensors:
         seed_rng(self.seed)  # for a module that draws in evaluation too
-        if self.answers is None:
-            return measured_in_parts(forward, self._of_outputs, x, y, at_once)
-        order = scored_lengths(y).argsort(stable=True)  # so that each part has little padding
-        by_length = measured_in_parts(lambda x: x, partial(self._of_part, forward), x[order], y[order], at_once)
-        writer = partial(generate, module, forward, x.shape[-1], device=x.device)
-        generated = {name: metric(writer, x, y) for name, metric in self.answers.generated.items()}
-        return {name: values[order.argsort()] for name, values in by_length.items()} | generated
+        measure = partial(self._of_part, forward)
+        with fast_layers(module):
+            if self.ignores_padding and reads_texts(module) and len(x):
+                values = measured_by_length(module, measure, x, y, tokens_at_once(module, y))
+            elif self.answers is None:
+                values = measured_in_parts(forward, self._of_outputs, x, y, at_once)
+            else:
+                order = scored_lengths(y).argsort(stable=True)  # so that each part has little padding
+                by_length = measured_in_parts(lambda x: x, measure, x[order], y[order], at_once)
+                values = {name: each[order.argsort()] for name, each in by_length.items()}
+        writer = partial(generate, module, forward, x.shape[-1], device=x.device, rows_at_once=at_once)
+        generated = self.answers.generated if self.answers else {}
+        return values | {name: metric(writer, x, y) for name, metric in generated.items()}
 
     def _of_outputs(self, outputs: Tensor, y: Tensor) -> Tensors:
         return {

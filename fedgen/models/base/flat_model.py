@@ -16,6 +16,7 @@ from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.data.language.chat_format import Generate
 from fedgen.machine.device import HOST, ModelTooLarge
+from fedgen.machine.host_copies import readable, with_host_copy
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.activation_checkpointing import checkpoint_blocks
 from fedgen.models.changing_buffers import BATCH_COUNTER, RowForm, StatePolicy
@@ -26,6 +27,7 @@ from fedgen.models.functional import (
 from fedgen.models.generation import at_scored_tokens
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
+from fedgen.models.length_groups import RowEnds
 from fedgen.models.objectives import Call
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
 from fedgen.models.shared_weights import SharedWeights
@@ -69,6 +71,8 @@ class FlatModel:
         client_buffers: The names of buffers and frozen parameters that training changes, and that stay with the client.
         changing_attribute: A plain attribute that training changes, so that each client needs its own module.
         changes_only_weights: Whether training changes only parameters, statistics and the counters of BatchNorm.
+        ignores_padding: Whether texts may pass through the module, and its loss, in groups of similar length.
+        row_ends: Cuts the batches of `training.fit` and `training.compute_loss`, for a model of transformers.
         copies_inputs: Whether the module, the loss or a metric is custom code, which may change its arguments in place.
         has_gradients: Whether the method differentiates the model. If not, neither do the trials.
         reach: Which parameters the gradient of the loss reached in a trial.
@@ -99,6 +103,8 @@ class FlatModel:
     form: OutputForm | None = None
     given_targets: Callable[[Tensor], Tensor] | None = None
     policy: StatePolicy = field(default_factory=StatePolicy)
+    ignores_padding: bool = False
+    row_ends: RowEnds | None = None
     copies_inputs: bool = False
     reach: GradientReach = field(default_factory=GradientReach)
     has_gradients: bool = True
@@ -226,7 +232,7 @@ class FlatModel:
 
     def copy_if_needed(self, tensor: Tensor) -> Tensor:
         """Return a tensor that the module, the loss or a metric may change in place."""
-        return tensor.clone() if self.copies_inputs else tensor
+        return with_host_copy(tensor.clone(), readable(tensor)) if self.copies_inputs else tensor
 
     @lazy_property
     def initial_client_buffers(self) -> Tensors:

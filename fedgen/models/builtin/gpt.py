@@ -37,6 +37,8 @@ class DecoderBlock(nn.Module):
 class CausalTransformer(nn.Module):
     """Tokens int64[b, t] -> for each, a number for every token that may follow, [b, t, c]."""
 
+    is_causal = True
+
     def __init__(self, tokens: int, context: int, width: int, layers: int, heads: int) -> None:
         super().__init__()
         self.tokens = nn.Embedding(tokens, width)

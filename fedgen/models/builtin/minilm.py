@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from fedgen.data.hub_models import HubSnapshot
 from fedgen.errors import SettingError
+from fedgen.machine.host_copies import readable
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
@@ -68,7 +69,7 @@ class SentenceEncoder(nn.Module):
 
     def forward(self, ids: Tensor) -> Tensor:
         """Return vectors [b, d] for ids int64[b, t], which are padded with 0."""
-        ids = ids[:, : int((ids != 0).sum(1).max())]
+        ids = ids[:, : int((readable(ids) != 0).sum(1).max())]
         real = ids != 0
         # BertEmbeddings adds these in another order. That would change the last bits, and so the data of stored runs.
         parts = self.embeddings
@@ -84,11 +85,11 @@ class SentenceEncoder(nn.Module):
 
 
 class TextClassifier(nn.Module):
-    """The vectors of an encoder, times a number, and a linear head."""
+    """The vectors of an encoder, times a number, and a linear head. The token `padding` fills up the rows."""
 
     def __init__(self, encoder: SentenceEncoder, outputs: int, norm: float) -> None:
         super().__init__()
-        self.encoder, self.norm = encoder, norm
+        self.encoder, self.norm, self.padding = encoder, norm, 0
         self.head = nn.Linear(encoder.width, outputs)
 
     def forward(self, ids: Tensor) -> Tensor:

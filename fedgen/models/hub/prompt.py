@@ -13,6 +13,7 @@ from fedgen.contracts.targets import Targets
 from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS, HubSnapshot
 from fedgen.data.language.texts import padding_mask
 from fedgen.errors import SettingError
+from fedgen.machine.host_copies import readable
 from fedgen.models.hub.mask_position import find_narrowed_part, looking_at, narrow_to_mask, path_of
 from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
 from fedgen.models.hub.prompt_trial import PromptFindings, find_once
@@ -101,10 +102,9 @@ class Prompted(nn.Module):
         self.gap = gap
 
     def forward(self, ids: Tensor) -> Tensor:
-        is_text = ~padding_mask(ids.masked_fill(ids == self.end, self.padding), self.padding)
-        lengths = is_text.sum(1, keepdim=True)
+        lengths = self._count_words(ids)
         if not torch.compiler.is_compiling() and not torch._C._functorch.is_batchedtensor(ids):
-            ids = ids[:, : max(self.first, int(lengths.max()))]
+            ids = ids[:, : max(self.first, int(self._count_words(readable(ids)).max()))]
         samples = ids.shape[0]
         before, after = (part.expand(samples, -1) for part in (self.before, self.after))
         room = torch.full_like(after, self.padding)
@@ -113,6 +113,10 @@ class Prompted(nn.Module):
         tokens = tokens.scatter(1, ends + torch.arange(len(self.after), device=ids.device), after)
         mask = torch.arange(tokens.shape[1], device=ids.device) < ends + len(self.after)
         return self._scores(tokens, mask.long(), ends + self.gap)
+
+    def _count_words(self, ids: Tensor) -> Tensor:
+        """Return int64[b, 1], the tokens of each text without its end and its padding."""
+        return (~padding_mask(ids.masked_fill(ids == self.end, self.padding), self.padding)).sum(1, keepdim=True)
 
     def _scores(self, tokens: Tensor, mask: Tensor, mask_positions: Tensor) -> Tensor:
         """[b, c] at mask_positions[b, 1]."""

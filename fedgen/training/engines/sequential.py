@@ -6,7 +6,7 @@ The `Workspace` is the one module into which each client's model, a flat row, is
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -16,7 +16,9 @@ from torch import Tensor
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.device import HOST
 from fedgen.machine.fast_layers import fast_layers
+from fedgen.machine.host_copies import select
 from fedgen.machine.random_generator import isolated_rng
+from fedgen.models.length_groups import length_groups
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.models.tensor_kinds import tensor_of
@@ -55,7 +57,7 @@ class Sequential:
             for client in range(len(rows)):
                 workspace.load_client(task.start[client], {name: value[client] for name, value in buffers.items()})
                 client_optimizer_state = {name: value[client : client + 1] for name, value in optimizer_state.items()}
-                with fast_layers(workspace.module):
+                with fast_layers(workspace.module), workspace.sparse_embeddings():
                     losses.append(self._train_client(task, client, workspace, client_optimizer_state))
                 rows[client] = workspace.finish_client()
                 for name, value in buffers.items():  # the module may have replaced a buffer instead of changing it
@@ -81,7 +83,8 @@ class Sequential:
         losses: list[list[Tensor]] = [[] for _ in task.optimizer_steps]
         workspace.train_only(trained_names[0])
 
-        for batch_number, (x, y) in enumerate(client_batches(task.samples, task.batches, client)):
+        batches = client_batches(task.samples, task.batches, client, with_copies=task.model.reads_lengths)
+        for batch_number, (x, y) in enumerate(batches):
             x = self.arrange(task.model, x)
             for index, optimizer_step in enumerate(task.optimizer_steps):
                 if not optimizer_step.is_due(batch_number):
@@ -109,25 +112,37 @@ class Sequential:
 def _backward(
     task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor, noise: Tensor
 ) -> list[Tensor]:
-    """Accumulate the gradient of the batch's mean loss. Return the samples' losses, by micro-batch."""
-    batch_size = len(y)
-    micro_batches = count_passes(batch_size, task.micro_batch_size, task.model.smallest_batch)
+    """Accumulate the gradient of the batch's mean loss. Return the samples' losses, by pass."""
+    passes = list(_split(task, workspace, objective, x, y))
     sample_weights = objective.shares(y)
-    if micro_batches <= 1:
+    if len(passes) == 1:
+        ((_, x, y),) = passes
         losses = weight_losses(objective.losses(workspace.module, x, y, noise), sample_weights)
         trained_losses = losses[:, 0] if objective.scalars else losses  # further columns are only reported
         workspace.backward(trained_losses.mean())
         return [losses.detach()]
-    weight_parts = [None] * micro_batches if sample_weights is None else sample_weights.tensor_split(micro_batches)
-    x_parts = x.tensor_split(micro_batches)
-    y_parts = y.tensor_split(micro_batches)
-    noise_parts = noise.tensor_split(micro_batches)
     all_losses = []
-    for x_part, y_part, noise_part, weights in zip(x_parts, y_parts, noise_parts, weight_parts, strict=True):
-        losses = weight_losses(objective.losses(workspace.module, x_part, y_part, noise_part), weights)
-        workspace.backward(losses.sum() / batch_size)
+    for rows, x_part, y_part in passes:
+        weights = None if sample_weights is None else select(sample_weights, rows)
+        losses = weight_losses(objective.losses(workspace.module, x_part, y_part, select(noise, rows)), weights)
+        workspace.backward(losses.sum() / len(y))
         all_losses.append(losses.detach())
     return all_losses
+
+
+def _split(
+    task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor
+) -> Iterator[tuple[Tensor | slice, Tensor, Tensor]]:
+    """Yield the rows and the samples of each pass: groups of texts of similar length, or else micro-batches."""
+    if task.model.ignores_padding and not objective.term:  # a further term may compare the samples of a batch
+        for group in length_groups(workspace.module, x, y, task.micro_batch_size):
+            yield group.rows, group.x, group.y
+        return
+    count = count_passes(len(y), task.micro_batch_size, task.model.smallest_batch)
+    first = 0
+    for x_part, y_part in [(x, y)] if count == 1 else zip(x.tensor_split(count), y.tensor_split(count), strict=True):
+        yield slice(first, first + len(y_part)), x_part, y_part
+        first += len(y_part)
 
 
 def _take_step(

@@ -7,8 +7,8 @@ a buffer. For a module that `is_checked`, the workspace detects this and copies 
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import ExitStack
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from weakref import WeakSet
 
 import torch
@@ -22,6 +22,9 @@ from fedgen.models.inspection.attributes import first_changed_attribute, memory_
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
+
+LARGE_EMBEDDING = 1 << 20
+"""The size from which an embedding's dense gradient costs more than a sparse one."""
 
 _CHANGED_MODULES = WeakSet[nn.Module]()
 """The modules whose plain attributes, such as counters, a client may have changed. The next client gets a new one."""
@@ -102,6 +105,19 @@ class Workspace:
 
     # A step
 
+    @contextmanager
+    def sparse_embeddings(self) -> Iterator[None]:
+        """Let a text model's large embeddings give the gradients of only the rows that a pass has read."""
+        is_known = self.model.ignores_padding and self.model.device == HOST
+        layers = [layer for layer in self.module.modules() if _may_be_sparse(layer)] if is_known else []
+        for layer in layers:
+            vars(layer)["sparse"] = True
+        try:
+            yield
+        finally:
+            for layer in layers:
+                vars(layer)["sparse"] = False
+
     def train_only(self, names: Collection[str]) -> None:
         for name, parameter in self.parameters.items():
             parameter.requires_grad_(name in names)
@@ -150,10 +166,14 @@ class Workspace:
 
     def flatten_gradients(self, names: Collection[str]) -> Tensor:
         """Return the flat gradient [1, p], which is zero outside these parameters. The next call overwrites it."""
-        gradients = {name: gradient.to_dense() for name, gradient in self._collect_gradients(names).items()}
+        gradients = self._collect_gradients(names)
+        sparse = {name: gradients.pop(name) for name, gradient in list(gradients.items()) if gradient.is_sparse}
+        gradients = {name: gradient.to_dense() for name, gradient in gradients.items()}
         unused_views = [view for name, view in self._gradient_views.items() if name not in gradients]
         if unused_views:
             torch._foreach_zero_(unused_views)
+        for name, gradient in sparse.items():
+            self._gradient_views[name].add_(gradient)
         if self.model.device == HOST:
             for name, gradient in gradients.items():
                 torch.add(gradient, 0.0, out=self._gradient_views[name])  # turns -0 into 0, as other engines' sums do
@@ -165,3 +185,10 @@ class Workspace:
         """Free the gradients: the next forward pass then works in their memory, which is still in the cache."""
         for parameter in self.parameters.values():
             parameter.grad = None
+
+
+def _may_be_sparse(layer: nn.Module) -> bool:
+    if type(layer) is not nn.Embedding or layer.sparse or layer.scale_grad_by_freq:
+        return False
+    has_hooks = layer.weight._backward_hooks or layer.weight._post_accumulate_grad_hooks  # they expect a dense one
+    return layer.weight.numel() >= LARGE_EMBEDDING and not has_hooks

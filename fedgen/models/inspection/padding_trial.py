@@ -1,0 +1,91 @@
+"""Finds out whether a text model gives a sample the same outputs in every batch, so that it can be grouped."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import is_custom
+from fedgen.machine.random_generator import evaluating, isolated_rng
+from fedgen.models.length_groups import predicts_tokens, text_lengths
+
+KNOWN_PACKAGES = frozenset({"bitsandbytes", "fedgen", "peft", "torch", "transformers"})
+"""The packages whose layers treat each sample alone, except for BatchNorm and mixtures of experts."""
+
+SHORT = 4
+"""The tokens of the shorter text of the trial."""
+
+
+def reads_texts(module: nn.Module) -> bool:
+    """Return whether a module is a built-in text model, or the wrapper of one from Hugging Face."""
+    return not is_custom(module) and (predicts_tokens(module) or isinstance(vars(module).get("padding"), int))
+
+
+def ignores_padding(module: nn.Module, x: Tensor) -> bool:
+    """Return whether a module `reads_texts` such as x[s, ...] so that they do not affect each other."""
+    if not reads_texts(module) or not all(map(_treats_samples_alone, module.modules())):
+        return False
+    return predicts_tokens(module) or _passes_trial(module, x)
+
+
+def _treats_samples_alone(layer: nn.Module) -> bool:
+    forward = vars(layer).get("forward", type(layer).forward)
+    packages = {(getattr(code, "__module__", None) or "").partition(".")[0] for code in (type(layer), forward)}
+    if not packages <= KNOWN_PACKAGES or isinstance(layer, nn.modules.batchnorm._BatchNorm):
+        return False
+    settings: dict[str, Any] = getattr(vars(layer).get("config"), "__dict__", {})
+    is_mixture = any("router" in key or "aux_loss" in key for key in settings)
+    # These choose their position encoding or their attention by the width of the batch.
+    scaling = str(settings.get("rope_parameters"))
+    reads_width = "dynamic" in scaling or "longrope" in scaling or settings.get("attention_type") == "block_sparse"
+    return not (is_mixture or reads_width)
+
+
+def _passes_trial(module: nn.Module, x: Tensor) -> bool:
+    """Disturb the embedding of a padding token. If the model masks it, not a bit of the text's states changes."""
+    batch = _short_and_long(module, x)
+    try:
+        plain, disturbed = (_states_of_short_text(module, batch, disturbs) for disturbs in (False, True))
+    except Exception:  # the model cannot take these texts, and keeps whole batches
+        raise_if_bug()
+        return False
+    return len(disturbed) == len(plain) > 0 and all(map(torch.equal, plain, disturbed))
+
+
+def _short_and_long(module: nn.Module, x: Tensor) -> Tensor:
+    """Return two texts, of which the first has one token of padding. Both keep the special tokens at their ends."""
+    padding = vars(module)["padding"]
+    lengths = text_lengths(x, padding)
+    text, last = x[int(lengths.argmax())], int(lengths.max()) - 1
+    further = [1] * (2 if vars(module).get("ends") else 1)  # the first padding token may end the text
+    places = torch.tensor([[0, 1, last - 1, last, *further], [0, 1, *further, last - 1, last]]).clamp(0, last)
+    batch = text[..., places.to(x.device)].movedim(-2, 0).contiguous()
+    (batch[0, 0] if x.dim() == 3 else batch[0])[SHORT:] = padding
+    return batch
+
+
+def _states_of_short_text(module: nn.Module, batch: Tensor, disturbs: bool) -> list[Tensor]:
+    """List what the linear layers make of the first text's tokens, and its outputs; nothing without an embedding."""
+    states, embeddings = [], []
+
+    def watch(layer: nn.Module, inputs: object, vectors: Tensor) -> Tensor:
+        if vectors.dim() != 3 or len(vectors) != len(batch):
+            return vectors
+        if isinstance(layer, nn.Linear):
+            states.append(vectors[0, :SHORT].clone())
+            return vectors
+        embeddings.append(layer)
+        vectors = vectors.clone()
+        vectors[0, -1] += disturbs * torch.linspace(-10, 10, vectors.shape[2], device=vectors.device)
+        return vectors
+
+    with torch.no_grad(), isolated_rng(), evaluating(module), ExitStack() as hooks:
+        for layer in module.modules():
+            if isinstance(layer, nn.Embedding | nn.Linear):
+                hooks.enter_context(layer.register_forward_hook(watch))
+        outputs = module(batch)[0]
+    return [*states, outputs[:SHORT] if outputs.dim() == 2 else outputs] if embeddings else []

@@ -1,0 +1,70 @@
+"""On a GPU, a batch is split only if that saves thousands of tokens, and its lengths cost no wait."""
+
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+from language_models import CHAT, TEXTS, VOCABULARY, WORDS, finetuning, save_language_models, write_jsonl
+from on_gpus import needs_emulator
+from torch import nn
+
+from fedgen.federation import Federation
+from fedgen.machine.process import restoring_torch_settings
+
+pytestmark = [needs_emulator, pytest.mark.usefixtures("one_gpu")]
+
+STEPS = 3
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    pytest.importorskip("transformers")
+    folder, lot = save_language_models(tmp_path_factory.mktemp("models")), random.Random(0)
+    for count in 16, 128:  # one long text, and many short ones
+        texts = [" ".join(lot.choices(WORDS, k=length)) for length in [50] + [2] * (count - 1)]
+        rows = [{"text": text, "category": "xy"[number % 2]} for number, text in enumerate(texts)]
+        write_jsonl(folder / f"masked{count}.jsonl", rows)
+        write_jsonl(folder / f"llama{count}.jsonl", [{"prompt": text, "completion": "w1"} for text in texts])
+    return folder
+
+
+def passes_and_waits(trainer, block):
+    """Count the passes of a client's round, and the waits for the GPU outside and inside the model."""
+    from emulated_kernels import counters
+
+    passes, inside = [], []
+
+    def before(layer, inputs):
+        if isinstance(layer, nn.Embedding) and layer.num_embeddings == len(VOCABULARY):
+            passes.append(len(inputs[0]))
+
+    model = trainer.model.scratch.model
+    with (
+        nn.modules.module.register_module_forward_pre_hook(before),
+        model.register_forward_pre_hook(lambda *_: inside.append(-counters()["waits"])),
+        model.register_forward_hook(lambda *_: inside.append(counters()["waits"])),
+    ):
+        began = counters()["waits"]
+        trainer.train(block)
+    return passes, counters()["waits"] - began - sum(inside), sum(inside)
+
+
+@pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
+@pytest.mark.parametrize(("count", "groups"), [(16, [16]), (128, [127, 1])])
+def test_passes_and_waits(name, data, count, groups, folder):
+    files = dict.fromkeys(("train", "test"), f"{name}{count}.jsonl")
+    training = {"device": "cuda", "engine": "sequential", "batch_size": count, "steps": STEPS}
+    with restoring_torch_settings():
+        federation = Federation(finetuning(folder, name, data | files).replace(training=training))
+        trainer, model = federation.learner.trainer, federation.learner.model
+        block = federation.block(torch.tensor([0]), model.initial(federation.streams, 0), {}, 0)
+        whole = replace(trainer, model=model.replace(ignores_padding=False))
+        for each in trainer, whole:  # the first steps load kernels
+            each.train(block)
+        passes, waits, of_model = passes_and_waits(trainer, block)
+        _, waits_before, of_model_before = passes_and_waits(whole, block)
+    print(f"{name}, {count}: waits of fedgen and the model {waits, of_model}, whole {waits_before, of_model_before}")
+    assert passes == groups * STEPS
+    assert waits < waits_before
+    assert len(groups) > 1 or of_model == of_model_before

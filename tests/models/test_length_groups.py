@@ -1,0 +1,246 @@
+"""Groups of texts of similar length give the loss and the gradient of the whole batch, with less padding."""
+
+import random
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import combinations, pairwise
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from language_models import CHAT, TEXTS, VOCABULARY, WORDS, finetuning, save_language_models, write_jsonl
+from torch import nn
+from torch.nn import functional
+
+from fedgen import run
+from fedgen.federation import Federation
+from fedgen.models import chunked_evaluation, length_groups
+from fedgen.models.hub.task_modules import LanguageModel, Outputs
+from fedgen.models.inspection.padding_trial import ignores_padding
+from fedgen.models.length_groups import RowEnds, group_rows
+from fedgen.training.engines import workspace
+
+LENGTHS = [50, 2, 3, 48, 2, 4, 3, 2, 3, 4, 2, 3]
+LONG_TEXTS = TEXTS | {"train": "long.csv", "test": "long.csv", "length": 60}
+LONG_CHATS = CHAT | {"train": "long.jsonl", "test": "long.jsonl"}
+
+
+@settings(max_examples=100)
+@given(st.lists(st.integers(1, 60), min_size=1, max_size=7), st.integers(0, 80))
+def test_groups_have_the_least_cost(lengths, pass_tokens):
+    def cost(groups):
+        return sum(pass_tokens + len(group) * max(group) for group in groups)
+
+    groups, ordered = group_rows(torch.tensor(lengths), pass_tokens), sorted(lengths)
+    all_cuts = (cuts for count in range(len(lengths)) for cuts in combinations(range(1, len(lengths)), count))
+    least = min(cost([ordered[a:b] for a, b in pairwise([0, *cuts, len(lengths)])]) for cuts in all_cuts)
+    assert sorted(torch.cat(groups).tolist()) == list(range(len(lengths)))
+    assert cost([[lengths[row] for row in rows] for rows in groups]) == least
+
+
+def test_rows_end_at_the_longest_and_keep_an_end_token():
+    x, classes = torch.tensor([[5, 6, 0, 0, 0], [5, 0, 7, 0, 0]]), torch.tensor([0, 1])
+    assert RowEnds(0).cut(x, classes)[0].tolist() == [[5, 6, 0], [5, 0, 7]]
+    assert RowEnds(0, ends_texts=True).cut(x, classes)[0].shape == (2, 4)
+    targets = torch.tensor([[-100] * 5, [-100, 1, 2, 3, -100]])
+    assert [each.shape for each in RowEnds(0).cut(x, targets)] == [(2, 4), (2, 4)]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder, lot = save_language_models(tmp_path_factory.mktemp("models")), random.Random(0)
+    texts = [" ".join(lot.choices(WORDS, k=length)) for length in LENGTHS]
+    rows = [f"{text},{lot.choice(WORDS)},{'xy'[number % 3 == 0]}" for number, text in enumerate(texts)]
+    (folder / "long.csv").write_text("\n".join(["text,second,category", *rows]))
+    answers = [" ".join(lot.choices(WORDS, k=lot.randint(1, 4))) for _ in texts]
+    write_jsonl(folder / "long.jsonl", [{"prompt": a, "completion": b} for a, b in zip(texts, answers, strict=True)])
+    return folder
+
+
+def experiment_of(folder, name, data, training=None, **model):
+    return finetuning(folder, name, data, **model).replace(training={"batch_size": len(LENGTHS)} | (training or {}))
+
+
+@contextmanager
+def passes():
+    """List the shapes of the tokens that models read."""
+    shapes = []
+
+    def record(layer, inputs):
+        if isinstance(layer, nn.Embedding) and layer.num_embeddings == len(VOCABULARY):
+            shapes.append(tuple(inputs[0].shape))
+
+    with nn.modules.module.register_module_forward_pre_hook(record):
+        yield shapes
+
+
+def whole_block(federation):
+    return federation.block(torch.tensor([0]), federation.learner.model.initial(federation.streams, 0), {}, 0)
+
+
+CASES = {
+    "classifier": ("masked", LONG_TEXTS, {}),
+    "pairs with class weights": ("masked", LONG_TEXTS | {"text_pair": "second"}, {"class_weights": "balanced"}),
+    "causal classifier": ("gpt", LONG_TEXTS, {}),
+    "causal": ("llama", LONG_CHATS, {}),
+    "encoder and decoder": ("t5", LONG_CHATS, {}),
+}
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("micro_batch_size", [None, 4])
+@pytest.mark.parametrize("case", CASES)
+def test_gradient_and_metrics_are_those_of_the_whole_batch(case, micro_batch_size, folder, monkeypatch):
+    monkeypatch.setattr(workspace, "LARGE_EMBEDDING", 1)
+    name, data, options = CASES[case]
+    training = {"engine": "sequential", "micro_batch_size": micro_batch_size}
+    federation = Federation(experiment_of(folder, name, data, training, **options))
+    model, trainer, block = federation.learner.model, federation.learner.trainer, whole_block(federation)
+    plain = model.replace(ignores_padding=False)
+    arguments = "", block.start, block.samples, torch.zeros(1, dtype=torch.int64)
+    with passes() as whole:
+        expected = replace(trainer, model=plain, micro_batch_size=None).gradients(*arguments)
+    with passes() as grouped:
+        found = trainer.gradients(*arguments)
+    torch.testing.assert_close(found, expected, rtol=1e-3, atol=1e-5)
+    assert sum(rows * width for rows, width in grouped) < sum(rows * width for rows, width in whole) / 2
+    assert max(rows for rows, _ in grouped) <= (micro_batch_size or 10)
+    assert not any(getattr(layer, "sparse", False) for layer in model.scratch.modules())
+
+    samples = block.start[0], federation.dataset.x, federation.dataset.y
+    torch.testing.assert_close(model.evaluate(*samples), plain.evaluate(*samples), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.transformers
+def test_both_passes_of_spsa_use_the_same_groups(folder, monkeypatch):
+    training = {"method": "spsa", "steps": None, "keep_optimizer": None, "optimizer": {"name": "sgd", "lr": 1e-4}}
+    experiment = experiment_of(folder, "llama", LONG_CHATS, training)
+    federation = Federation(experiment)
+    method = federation.method
+    with passes() as shapes:
+        grouped = method.client_update(method.broadcast(method.initial_state(0), 0), whole_block(federation))
+    assert [rows for rows, _ in shapes] == [10, 2, 10, 2]
+    assert shapes[:2] == shapes[2:]
+    monkeypatch.setattr(length_groups, "PASS_TOKENS", 10_000)
+    whole = method.client_update(method.broadcast(method.initial_state(0), 0), whole_block(federation))
+    torch.testing.assert_close(grouped.metrics, whole.metrics)
+
+
+def centred_loss(outputs, targets):
+    return functional.cross_entropy(outputs - outputs.mean(0), targets, reduction="none")
+
+
+@pytest.mark.transformers
+def test_a_custom_loss_and_a_further_term_get_whole_batches(folder):
+    federation = Federation(experiment_of(folder, "masked", LONG_TEXTS, loss=centred_loss))
+    assert not federation.learner.model.ignores_padding
+    federation = Federation(experiment_of(folder, "masked", LONG_TEXTS, {"engine": "sequential"}))
+    with passes() as shapes:
+        federation.learner.trainer.train(whole_block(federation), extra_loss=lambda features, *_: features.std(1))
+    assert shapes[-1][0] == len(LENGTHS)
+
+
+def classifier(kind, **options):
+    import transformers
+
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
+    config = transformers.AutoConfig.for_model(kind, vocab_size=30, pad_token_id=0, **sizes | options)
+    return Outputs(transformers.AutoModelForSequenceClassification.from_config(config), "", padding=0)
+
+
+TOKENS = torch.tensor([[3, 4, 5, 6, 7, 2], [3, 8, 2, 0, 0, 0]])
+ARCHITECTURES = {
+    "bert": ({}, True),
+    "roberta": ({}, True),
+    "llama": ({}, True),
+    "fnet": ({}, False),
+    "convbert": ({"embedding_size": 16}, False),
+    "mobilebert": ({}, False),
+    "mixtral": ({"num_key_value_heads": 2}, False),
+}
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("kind", ARCHITECTURES)
+def test_only_models_that_ignore_padding_are_grouped(kind):
+    options, expected = ARCHITECTURES[kind]
+    assert ignores_padding(classifier(kind, **options), TOKENS) == expected
+
+
+class Centred(nn.Linear):
+    def forward(self, x):
+        return super().forward(x - x.mean(0))
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("head", [Centred(16, 2), nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 2))])
+def test_a_head_that_may_mix_samples_keeps_whole_batches(head):
+    module = classifier("bert")
+    module.model.classifier = head
+    assert not ignores_padding(module, TOKENS)
+    assert not ignores_padding(nn.Sequential(nn.Embedding(30, 4)), TOKENS)
+
+
+@pytest.mark.transformers
+def test_predictions_keep_their_order(folder, tmp_path):
+    result = run(experiment_of(folder, "masked", LONG_TEXTS).replace(federation={"rounds": 1}), tmp_path / "run")
+    texts = [line.partition(",")[0] for line in (folder / "long.csv").read_text().splitlines()[1:]]
+    with passes() as shapes:
+        together = result.predict(texts).probabilities
+    assert [rows for rows, _ in shapes[-2:]] == [10, 2]
+    for row in 0, 1, 3:
+        assert together[row] == pytest.approx(result.predict([texts[row]]).probabilities[0], abs=1e-5)
+
+
+@pytest.mark.transformers
+def test_the_logits_of_an_evaluation_follow_the_vocabulary(folder, monkeypatch):
+    federation = Federation(experiment_of(folder, "llama", LONG_CHATS))
+    model, dataset = federation.learner.model, federation.dataset
+    assert isinstance(model.module, LanguageModel)
+    widest = max(len(weight) for weight in model.module.parameters() if weight.dim() == 2)
+    monkeypatch.setattr(chunked_evaluation, "LOGITS", 64 * widest)
+    for each in model, model.replace(ignores_padding=False):
+        with passes() as shapes:
+            each.evaluate(whole_block(federation).start[0], dataset.x, dataset.y)
+        assert max(rows * width for rows, width in shapes) <= 64
+
+
+WIDTHS = {}
+
+
+def note_width(where, x, y):
+    assert x.is_contiguous()
+    assert y.dim() == 1 or y.shape == x.shape
+    WIDTHS.setdefault(where, set()).add(x.shape[-1])
+
+
+def compute_loss(model, batch):
+    note_width("training", *batch)
+    return model(input_ids=batch[0], attention_mask=batch[0] != 0).logits.square().mean()
+
+
+def fit(model, loader, context):
+    note_width("dataset", *(each[None] for each in loader.dataset[0]))
+    for batch in loader:
+        compute_loss(model, batch)
+
+
+def evaluate(model, loader, context):
+    for batch in loader:
+        note_width("evaluate", *batch)
+    return {"one": 1.0}
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("function", [compute_loss, fit])
+@pytest.mark.parametrize(("name", "data"), [("masked", LONG_TEXTS), ("llama", LONG_CHATS)])
+def test_custom_training_gets_batches_that_end_at_their_longest_row(function, name, data, folder, tmp_path):
+    training = {function.__name__: f"{__name__}:{function.__name__}", "evaluate": f"{__name__}:evaluate"}
+    training |= {"batch_size": 1, "steps": len(LENGTHS), "keep_optimizer": None}
+    experiment = experiment_of(folder, name, data, training).replace(federation={"rounds": 1})
+    x = Federation(experiment).dataset.x
+    WIDTHS.clear()
+    run(experiment, tmp_path / "run")
+    assert WIDTHS["training"] - {1} == set((x != 0).sum(1).tolist())  # operations are counted on one token
+    assert WIDTHS["evaluate"] == WIDTHS.get("dataset", {x.shape[-1]}) == {x.shape[-1]}
