@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, one_hot
 
 from fedgen.judging.cache import ResultCache
+from fedgen.machine.products import linear
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.builtin.logistic_mlp_cnn import Cnn, Mlp
 from fedgen.parameters import Array
@@ -158,7 +159,7 @@ def nearest(x: Tensor, among: Tensor, k: int) -> Tensor:
     sizes = rows.square().sum(1)
     neighbours = []
     for block in blocks(x, len(among)):
-        order_of = torch.addmm(sizes, block - centre, rows.mT, alpha=-2)  # |x - row|^2 less |x|^2
+        order_of = linear(-2 * (block - centre), rows, sizes)  # |x - row|^2 less |x|^2
         candidates = order_of.topk(min(k + SPARE, len(among)), largest=False).indices.sort(1).values
         size = max(1, min(64, CELLS // 8 // (candidates.shape[1] * x.shape[1])))  # so that it stays in the cache
         for some, close in zip(block.split(size), candidates.split(size), strict=True):
