@@ -141,6 +141,13 @@ def test_a_custom_loss_and_a_further_term_get_whole_batches(folder):
     assert shapes[-1][0] == len(LENGTHS)
 
 
+@pytest.mark.transformers
+def test_a_head_on_cached_layers_gets_whole_batches(folder):
+    model = Federation(experiment_of(folder, "masked", LONG_TEXTS, trained="head")).learner.model
+    assert model.frozen.in_training
+    assert not model.ignores_padding
+
+
 def classifier(kind, **options):
     import transformers
 

@@ -65,14 +65,14 @@ def collecting_cacheable_layers(module: nn.Module, with_autograd: bool) -> Itera
             hook.remove()
 
 
-def is_worth_caching(module: nn.Module, layers: Collection[nn.Module]) -> bool:
+def is_worth_caching(module: nn.Module, layers: Collection[nn.Module], share: float = MIN_CACHED_SHARE) -> bool:
     """Return whether these layers have enough of the module's weights. Embeddings are looked up, and do not count."""
 
     def weights(parts: Iterable[nn.Module]) -> int:
         computing = {each for part in parts for each in part.modules() if not isinstance(each, nn.Embedding)}
         return sum(each.numel() for part in computing for each in part.parameters(recurse=False))
 
-    return bool(layers) and weights(layers) >= MIN_CACHED_SHARE * weights([module])
+    return bool(layers) and weights(layers) >= share * weights([module])
 
 
 def _frozen_paths(module: nn.Module) -> list[str]:
