@@ -180,7 +180,7 @@ def measure(case: Case, engines: list[str], repeats: int) -> list[str]:
         runners["loop"] = loop(auto, case)
         seconds = alternating(runners, repeats)
     rates = {name: case.cohort / median(each) for name, each in seconds.items()}
-    best = max((name for name in rates if name not in ("loop", "native")), key=rates.__getitem__)  # none is native
+    best = max((name for name in rates if name != "loop"), key=rates.__getitem__)
 
     def cell(engine: str) -> str:
         shown = f"{rates[engine]:,.3g}" if engine in rates else "–"

@@ -17,6 +17,7 @@ from paths import ROOT
         pytest.param("engines", ("fedgen, stacked", "fedgen, sequential", "fedgen, vmap"), marks=pytest.mark.slow),
         pytest.param("byzantine_round", ("plain loop", "fedgen, `auto`"), marks=pytest.mark.slow),
         pytest.param("own_algorithm", ("FedProto", "FedGen"), marks=pytest.mark.slow),
+        pytest.param("pretrained", ("SmolLM2, LoRA", "SPSA"), marks=[pytest.mark.slow, pytest.mark.transformers]),
         pytest.param("own_task", ("U-Net", "GRU"), marks=pytest.mark.slow),
         pytest.param("whole_runs", ("`readme` |", "`gossip_recipe` |"), marks=pytest.mark.slow),
         pytest.param("loading", ("plain loop, persistent workers", "fedgen, `compute_loss`"), marks=pytest.mark.slow),
