@@ -30,7 +30,12 @@ IsByzantine = Callable[[Tensor], Tensor]
 
 
 def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
-    """Choose the reduction of an exchange. It depends on the experiment and the broadcast, never on the backend."""
+    """Choose the reduction of an exchange. It depends on the experiment and the broadcast, never on the backend.
+
+    Blocks keep their updates if the rule is not linear, or if an attack or the method reads single ones. Secure sums
+    are in fixed point, so admission cannot inspect the updates of Byzantine clients. A large weighted mean is summed
+    in float32, which halves the traffic.
+    """
     if not components.sums_rows(broadcast):
         return KeepRows()
     experiment = components.experiment

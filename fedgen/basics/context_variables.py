@@ -1,4 +1,9 @@
-"""Sets a context variable for the duration of a block."""
+"""Sets a context variable for the duration of a block.
+
+Such a variable carries a fact past code that cannot take it as an argument, such as the user's functions, a library or
+a data set's `load`. Examples are debug mode, the device of an encoder, and the active seed. A fork inherits them, but a
+new thread or a Ray worker does not, so a task sets those that it needs.
+"""
 
 from __future__ import annotations
 

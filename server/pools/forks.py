@@ -1,4 +1,9 @@
-"""Decides whether a fork of this process could compute, and starts processes by forking."""
+"""Decides whether a fork of this process could compute, and starts processes by forking.
+
+Where torch sees a GPU, a backward pass prevents forking, so workers come from a fork server that was started before. No
+list of libraries with threads is complete, so every fork is watched, and a process whose forks have proved broken
+spawns from then on.
+"""
 
 from __future__ import annotations
 

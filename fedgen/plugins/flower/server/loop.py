@@ -1,4 +1,8 @@
-"""The loop of a whole Flower app: its ServerApp runs the rounds, which are recorded from its messages."""
+"""The loop of a whole Flower app: its ServerApp runs the rounds, which are recorded from its messages.
+
+Workers start before the ServerApp is imported, so that forks inherit nothing from it. The federation's data set and
+model are placeholders.
+"""
 
 from __future__ import annotations
 

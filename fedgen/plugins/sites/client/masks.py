@@ -3,7 +3,8 @@
 Source: K. Bonawitz et al., Practical secure aggregation for privacy-preserving machine learning, CCS 2017, figure 4,
 with all steps against an active adversary. U1 to U4 are its sets of participants, and t is its threshold
 (`Experiment.min_clients_of`). By its theorem 6.5, the inputs stay private against a malicious server that colludes with
-fewer than 2t - n of the n participants.
+fewer than 2t - n of the n participants. A participant sends its masked input only once per round, and signs only one
+list of survivors. The server could otherwise unmask two sums that differ in one participant, and subtract them.
 
 It differs from the figure in four points:
 - Signatures, channel keys and pairwise masks are bound to the name of the sum, and masks and the signed list also to
