@@ -143,7 +143,8 @@ def test_a_custom_loss_and_a_further_term_get_whole_batches(folder):
 
 @pytest.mark.transformers
 def test_a_head_on_cached_layers_gets_whole_batches(folder):
-    model = Federation(experiment_of(folder, "masked", LONG_TEXTS, trained="head")).learner.model
+    trained = {"name": "names", "patterns": ["*classifier*"]}
+    model = Federation(experiment_of(folder, "sentiment", LONG_TEXTS, trained=trained)).learner.model
     assert model.frozen.in_training
     assert not model.ignores_padding
 
