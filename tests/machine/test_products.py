@@ -14,6 +14,7 @@ from fedgen import resume, run
 from fedgen.machine import products
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.products import TILE_ROWS, linear
+from fedgen.models.activation_checkpointing import checkpoint_blocks
 from fedgen.models.lora import Lora
 
 pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch was built without oneDNN")
@@ -82,6 +83,16 @@ def test_a_frozen_layer_keeps_no_inputs(kernel_calls):
     with torch.autograd.graph.saved_tensors_hooks(lambda each: saved.append(each.shape) or each, lambda each: each):
         linear(x, torch.randn(WIDE, WIDE))
     assert saved == [(WIDE, WIDE)]
+
+
+def test_checkpointed_blocks_are_recomputed_with_the_kernel(kernel_calls):
+    module, x = nn.Sequential(nn.Sequential(nn.Linear(WIDE, WIDE), nn.Tanh())), torch.randn(8, WIDE)
+    expected = torch.autograd.grad(module(x).sum(), [*module.parameters()])
+    checkpoint_blocks(module)
+    with fast_layers(module):
+        found = torch.autograd.grad(module(x).sum(), [*module.parameters()])
+    torch.testing.assert_close(found, expected)
+    assert len(kernel_calls) == 3  # twice forward, and the gradient of the weight
 
 
 def second_derivative(layer, x):

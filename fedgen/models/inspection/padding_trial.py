@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_custom
+from fedgen.machine.compilation import is_compiled
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.length_groups import predicts_tokens, text_lengths
 
@@ -28,6 +29,8 @@ def reads_texts(module: nn.Module) -> bool:
 def ignores_padding(module: nn.Module, x: Tensor) -> bool:
     """Return whether a module `reads_texts` such as x[s, ...] so that they do not affect each other."""
     if not reads_texts(module) or not all(map(_treats_samples_alone, module.modules())):
+        return False
+    if is_compiled(module):  # every new shape might compile it again
         return False
     return predicts_tokens(module) or _passes_trial(module, x)
 
