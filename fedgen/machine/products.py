@@ -6,6 +6,7 @@ the instruction set and the shapes, never from timing.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -105,14 +106,14 @@ def _kernel(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
 
 def _tiles(x: Tensor) -> Iterator[Tensor]:
     """Cut the rows of x[..., k] into tiles with `TILE_ROWS`. The last one is filled up with zeros."""
-    rest = x.reshape(-1, x.shape[-1])
+    rest, count = x.reshape(-1, x.shape[-1]), x.shape[:-1].numel()
     for size in reversed(TILE_ROWS[-2:]):
-        while len(rest) >= size:
+        while count >= size:
             yield rest[:size]
-            rest = rest[size:]
-    if len(rest):
-        lacking = next(size for size in TILE_ROWS if size >= len(rest)) - len(rest)
-        yield torch.cat([rest, rest.new_zeros(lacking, rest.shape[1])]) if lacking else rest
+            rest, count = rest[size:], count - size
+    if count:
+        lacking = TILE_ROWS[bisect_left(TILE_ROWS, count)] - count
+        yield torch.cat([rest, rest.new_zeros(lacking, x.shape[-1])]) if lacking else rest
 
 
 def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
