@@ -2,7 +2,7 @@
 
 Usage: python -m benchmarks.pretrained [--tiny] [--repeats N] [WORKLOAD ...]
 
-One round is timed, in which clients pass over their samples once with Adam or SPSA. The plain loop gets the same
+One round is timed, in which two clients pass over their samples once with Adam or SPSA. The plain loop gets the same
 tokenised samples. It pads each batch to its longest row, scores the same tokens, and uses torch's fused Adam. The
 sorted loop forms its batches from samples of similar length, and so takes other steps. "Without oneDNN" is fedgen as
 it runs on processors other than AMD's with AVX-512.
@@ -49,7 +49,7 @@ MINILM, DISTILBERT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/disti
 ROBERTA, SMOLLM = "FacebookAI/roberta-base", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2, DINO = "distilbert/distilgpt2", "facebook/dinov2-small"
 
-LR, RANK = 5e-5, 8
+CLIENTS, LR, RANK = 2, 5e-5, 8
 SYSTEMS = ("plain", "sorted", "name", "object", "without_onednn")
 
 
@@ -64,7 +64,11 @@ class Workload:
     task: str = "adam"
     batch_size: int = 32
     steps: int = 6
-    clients: int = 2
+
+    @property
+    def warms_up(self) -> bool:
+        """Whether the steps are so short that the first ones, which prepare kernels and memory, are not timed."""
+        return self.task == "adam" and self.steps > 2
 
     @property
     def systems(self) -> list[str]:
@@ -76,22 +80,22 @@ class Workload:
 QV = ("q_proj", "v_proj")
 WORKLOADS = {
     "minilm": Workload("MiniLM, Banking77", MINILM, "banking77"),
-    "distilbert": Workload("DistilBERT, SST-2", DISTILBERT, "sst2", steps=4),
     "roberta": Workload("RoBERTa, LoRA, SST-2", ROBERTA, "sst2", ("query", "value"), steps=3),
-    "equal": Workload("MiniLM, equal lengths", MINILM, "equal", steps=4),
-    "evaluation": Workload("DistilBERT, evaluation", DISTILBERT, "sst2", task="evaluation", steps=4),
-    "gpt2": Workload("DistilGPT2, LoRA", GPT2, "gsm8k", ("c_attn",), steps=1, clients=1),
-    "gpt2_spsa": Workload("DistilGPT2, SPSA", GPT2, "gsm8k", ("c_attn",), task="spsa", steps=1, clients=1),
-    "smollm": Workload("SmolLM2, LoRA, batches of 2", SMOLLM, "gsm8k", QV, batch_size=2, steps=2),
-    "smollm_spsa": Workload("SmolLM2, SPSA, batches of 2", SMOLLM, "gsm8k", QV, task="spsa", batch_size=2, steps=1),
-    "dino": Workload("DINOv2, LoRA, batches of 8", DINO, "images", QV, batch_size=8, steps=2),
+    "equal": Workload("MiniLM, equal lengths", MINILM, "equal", steps=3),
+    "evaluation": Workload("DistilBERT, evaluation, SST-2", DISTILBERT, "sst2", task="evaluation", steps=3),
+    "gpt2": Workload("DistilGPT2, LoRA, Banking77", GPT2, "intents", ("c_attn",), steps=1),
+    "gpt2_spsa": Workload("DistilGPT2, SPSA, Banking77", GPT2, "intents", ("c_attn",), task="spsa", steps=1),
+    "dino": Workload("DINOv2, LoRA, batches of 8", DINO, "images", QV, batch_size=8, steps=1),
     "embedding": Workload("DINOv2, embedding", DINO, "images", task="embedding", batch_size=16, steps=2),
+    "smollm": Workload("SmolLM2, LoRA, GSM8K, batches of 2", SMOLLM, "gsm8k", QV, batch_size=2, steps=1),
+    "smollm_spsa": Workload("SmolLM2, SPSA, the same", SMOLLM, "gsm8k", QV, task="spsa", batch_size=2, steps=1),
+    "distilbert": Workload("DistilBERT, SST-2", DISTILBERT, "sst2", steps=3),
 }
 
 
 def records(data: str, count: int) -> list[dict[str, str]]:
     folder = data_folder(None)
-    if data == "banking77":
+    if data in ("banking77", "intents"):
         with (folder / "banking77/train.csv").open(encoding="utf-8") as file:
             rows = [{"text": row["text"], "category": row["category"]} for row in csv.DictReader(file)]
     elif data == "sst2":
@@ -103,6 +107,8 @@ def records(data: str, count: int) -> list[dict[str, str]]:
     else:
         with gzip.open(folder / "gsm8k/train.jsonl.gz") as file:
             rows = [json.loads(line) for line in file]
+    if data == "intents":  # which a language model writes out
+        rows = [{"question": row["text"], "answer": row["category"].replace("_", " ")} for row in rows]
     if data == "equal":  # every text is cut
         rows = [{"text": row["question"], "category": "ab"[len(row["answer"]) % 2]} for row in rows]
         rows = [row for row in rows if len(row["text"].split()) > 24]
@@ -110,7 +116,7 @@ def records(data: str, count: int) -> list[dict[str, str]]:
 
 
 def experiment_of(work: Workload, folder: Path, as_object: bool = False) -> fedgen.Experiment:
-    count = work.clients * work.steps * work.batch_size
+    count = CLIENTS * work.steps * work.batch_size
     dataset: dict[str, Any]
     if work.data == "images":
         images = torch.rand(count, 3, 224, 224, generator=torch.Generator().manual_seed(0))
@@ -135,7 +141,7 @@ def experiment_of(work: Workload, folder: Path, as_object: bool = False) -> fedg
     if work.task == "spsa":
         training = {"batch_size": work.batch_size, "method": "spsa", "optimizer": {"lr": LR}}
     return fedgen.Experiment(
-        data={"dataset": dataset, "clients": work.clients, "partition": "iid", "validation": 0.0},
+        data={"dataset": dataset, "clients": CLIENTS, "partition": "iid", "validation": 0.0},
         model=model,
         training=training,
         federation={"rounds": 100, "cohort": 1.0, "evaluate_every": 100},
@@ -149,7 +155,7 @@ def plain_model(work: Workload, classes: int) -> Any:
     import transformers
 
     task_type, saved = None, None
-    if work.data in ("gsm8k", "tiny"):
+    if work.data in ("gsm8k", "intents", "tiny"):
         model = transformers.AutoModelForCausalLM.from_pretrained(work.model, dtype=torch.float32)
         task_type = "CAUSAL_LM"
     elif work.data == "images":
@@ -199,14 +205,14 @@ def plain_round(work: Workload, model: Any, batches: list[dict[str, Any]]) -> No
                 spsa_step(model, trained, batch) if work.task == "spsa" else model(**batch)
         return
     before, total = [weight.detach().clone() for weight in trained], [torch.zeros_like(weight) for weight in trained]
-    for client in range(work.clients):
+    for client in range(CLIENTS):
         optimizer = torch.optim.Adam(trained, lr=LR, fused=True)
-        for batch in batches[client :: work.clients]:
+        for batch in batches[client::CLIENTS]:
             model(**batch).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
         with torch.no_grad():
-            torch._foreach_add_(total, trained, alpha=1 / work.clients)
+            torch._foreach_add_(total, trained, alpha=1 / CLIENTS)
             torch._foreach_copy_(trained, before)
     with torch.no_grad():
         torch._foreach_copy_(trained, total)
@@ -215,8 +221,9 @@ def plain_round(work: Workload, model: Any, batches: list[dict[str, Any]]) -> No
 def time_plain(work: Workload, folder: Path, is_sorted: bool) -> dict[str, float]:
     dataset = load_dataset(experiment_of(work, folder)).dataset
     model, batches = plain_model(work, len(dataset.classes)), plain_batches(work, dataset, is_sorted)
-    two_rows = {name: each[:2] if isinstance(each, Tensor) else each for name, each in batches[0].items()}
-    plain_round(work, model, [two_rows])  # reads the weights, as fedgen's trial does
+    rows = slice(None if work.warms_up else 2)  # two rows read the weights, as fedgen's trial does
+    first = {name: each[rows] if isinstance(each, Tensor) else each for name, each in batches[0].items()}
+    plain_round(work, model, [first])
     began = process_time()
     plain_round(work, model, batches)
     masks = [batch.get("attention_mask", torch.ones(1)).flatten() for batch in batches]
@@ -241,6 +248,9 @@ def time_fedgen(work: Workload, folder: Path, as_object: bool) -> dict[str, floa
         federation, loop = Federation(experiment), loop_of(experiment)
         state = RunState(0, loop.initial_state(federation))
         session = Session(federation, SerialPool(federation, Interrupt()), state, Journal(folder))
+        if work.warms_up:
+            block = federation.block(torch.tensor([0]), state.state["model"], {}, 0)
+            replace(federation.learner.trainer, epochs=None, steps=2).train(block)
         began = process_time()
         session.journal.commit(loop.run_round(session, evaluate=False))
     return {"seconds": process_time() - began}
