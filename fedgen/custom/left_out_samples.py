@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
+import pickle
 from collections.abc import Callable, Collection
 from copy import deepcopy
 from dataclasses import dataclass, field
-from types import FunctionType
+from operator import length_hint
+from types import FunctionType, ModuleType
 from typing import Any
 
 from fedgen.custom.records import is_hugging_face_dataset
@@ -50,34 +53,71 @@ def is_stand_in(value: object) -> bool:
     return isinstance(value, LeftOutSamples) or (isinstance(value, FunctionType) and value.__module__ == __name__)
 
 
+@dataclass(frozen=True)
+class WithoutSamples:
+    """A pickle whose persistent ids are the shapes of samples. It is unpickled as its object, with stand-ins."""
+
+    contents: bytes
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _load_with_stand_ins, (self.contents,)
+
+
+def _load_with_stand_ins(contents: bytes) -> object:
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, shape: tuple[int, ...]) -> LeftOutSamples:
+            return LeftOutSamples(shape)
+
+    return Unpickler(io.BytesIO(contents)).load()
+
+
+def is_dataset(value: object) -> bool:
+    from torch.utils.data import DataLoader, Dataset
+
+    is_frame = type(value).__name__ in ("DataFrame", "Series")
+    return is_frame or isinstance(value, Dataset | DataLoader) or is_hugging_face_dataset(value)
+
+
 @dataclass
 class SampleRemover:
-    """Reduces data sets, loaders and data frames to `LeftOutSamples`, and so arrays with one of the sample `counts`.
+    """Finds data sets, loaders and data frames, and the arrays and lists that have a row for each sample.
 
-    The tensors of a module are its weights, whatever their length.
+    `counts` are the sizes of the splits, and `client_counts` those of the clients' data sets. The members of a module
+    are its weights, whatever their length.
     """
 
     counts: Collection[int]
+    client_counts: Collection[int]
     has_removed: bool = False
     _weights: set[int] = field(default_factory=set)
 
-    def __call__(self, value: Any) -> tuple[object, ...] | None:
-        import numpy as np
+    def persistent_id(self, value: Any) -> tuple[int, ...] | None:
+        """Return the shape of samples, which is pickled in their place, and None for any other object."""
         import torch
-        from torch.utils.data import DataLoader, Dataset
 
         if isinstance(value, torch.nn.Module):
             members = (*vars(value).values(), *value.parameters(), *value.buffers())
             self._weights |= {_address(each) for each in members}
         if isinstance(value, torch.nn.Parameter):
             self._weights.add(_address(value))
-        is_array = isinstance(value, torch.Tensor | np.ndarray) and _address(value) not in self._weights
-        has_row_per_sample = is_array and value.ndim > 0 and len(value) in self.counts
-        is_frame = type(value).__name__ in ("DataFrame", "Series")
-        if has_row_per_sample or is_frame or isinstance(value, Dataset | DataLoader) or is_hugging_face_dataset(value):
-            self.has_removed = True
-            return LeftOutSamples, (tuple(getattr(value, "shape", (0,))),)
-        return None
+        if not (is_dataset(value) or self._has_row_per_sample(value)):
+            return None
+        self.has_removed = True
+        return tuple(getattr(value, "shape", (length_hint(value),)))
+
+    def _has_row_per_sample(self, value: Any) -> bool:
+        """Clients have many sizes, so one of these proves nothing of a flat list or a vector of floats."""
+        import numpy as np
+        import torch
+
+        if isinstance(value, torch.Tensor | np.ndarray) and value.ndim:
+            is_vector = value.ndim == 1 and "float" in str(value.dtype)
+        elif type(value) is list and value and not isinstance(value[0], ModuleType):  # cloudpickle lists modules
+            is_vector = isinstance(value[0], int | float | str)
+        else:
+            return False
+        has_count = len(value) in self.counts or (len(value) in self.client_counts and not is_vector)
+        return has_count and _address(value) not in self._weights
 
 
 def _address(value: Any) -> int:

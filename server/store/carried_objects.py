@@ -8,11 +8,12 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from operator import length_hint
 from typing import Any
 
 from fedgen import registry
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.left_out_samples import BuiltModel, SampleRemover
+from fedgen.custom.left_out_samples import BuiltModel, SampleRemover, WithoutSamples, is_dataset
 from fedgen.custom.object_names import has_changed
 from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, references_in
 from fedgen.custom.tracebacks import format_exception
@@ -54,7 +55,7 @@ def state_of_result(result: Result) -> dict[str, Any]:
         run = StoredRun(result.folder)
         needed = _without_data(run.config)
         references = {reference for _, reference in references_in(needed)}
-        dump = partial(_dumps_without_samples, run)
+        dump = partial(_dumps_without_samples, run, _client_counts(result.objects))
         held = (each for each in filter(None, result.objects) if references & {each.reference, *each.aliases})
         state["objects"] = _picklable_records(held, dump)
         others = _script_names(run.config) - _script_names(needed)
@@ -62,16 +63,17 @@ def state_of_result(result: Result) -> dict[str, Any]:
     return state
 
 
-def _dumps_without_samples(run: StoredRun, value: object) -> bytes:
+def _dumps_without_samples(run: StoredRun, client_counts: set[int], value: object) -> bytes:
     """Pickle an object without samples. If the model's function or class refers to some, pickle what it builds."""
-    remover = SampleRemover(_sample_counts(run))
-    contents = dumps(value, reduce=remover)
-    if not remover.has_removed or is_module(value) or value is not _custom_model(run):
-        return contents
-    from fedgen.federation.model.module_factory import build_with_seed
+    remover = SampleRemover(_sample_counts(run), client_counts)
+    contents = dumps(value, remover=remover)
+    if remover.has_removed and not is_module(value) and value is _custom_model(run):
+        from fedgen.federation.model.module_factory import build_with_seed
 
-    module, *_ = build_with_seed(parse_experiment(run.config_text))
-    return dumps(BuiltModel(module), reduce=remover) if is_module(module) else contents
+        module, *_ = build_with_seed(parse_experiment(run.config_text))
+        if is_module(module):
+            contents = dumps(BuiltModel(module), remover=remover)
+    return pickle.dumps(WithoutSamples(contents))
 
 
 def _custom_model(run: StoredRun) -> object:
@@ -94,6 +96,19 @@ def _sample_counts(run: StoredRun) -> set[int]:
     for split in ("training", "validation", "test"):
         counts |= {count + get(run.environment, f"data.{split}", 0) for count in counts}
     return counts - {0}
+
+
+def _client_counts(records: Iterable[HeldObject]) -> set[int]:
+    """Return the sizes of the data sets that were given for single clients."""
+    counts = set()
+    for held in filter(None, records):
+        if not isinstance(held, PickledObject) and isinstance(held.value, Mapping):
+            for split in held.value.values():
+                if isinstance(split, Mapping):
+                    counts |= {length_hint(client) for client in split.values()}
+                elif isinstance(split, list):  # of clients, or of samples
+                    counts |= {length_hint(client) for client in split if is_dataset(client)}
+    return counts
 
 
 def _picklable_records(records: Iterable[HeldObject], dump: Dump | None = None) -> tuple[PickledObject, ...]:

@@ -6,12 +6,13 @@ import io
 import os
 import pickle
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, TextIO
 
 from fedgen.custom import objects
+from fedgen.custom.left_out_samples import SampleRemover
 from fedgen.custom.origin import is_function, is_importable
 from fedgen.custom.records import is_hugging_face_dataset, reduce_with_rows
 from fedgen.custom.tracebacks import format_exception
@@ -20,8 +21,6 @@ from fedgen.settings.experiment import Experiment
 
 LARGE_TENSOR_BYTES = 1 << 20
 """The size from which a tensor's values are written straight into the pickle."""
-
-Reducer = Callable[[Any], tuple[object, ...] | None]
 
 
 def pickle_objects(
@@ -133,12 +132,12 @@ class _PickleParts:
 
 
 def dumps(
-    value: object, most_bytes: int = sys.maxsize, is_remote: bool = False, reduce: Reducer | None = None
+    value: object, most_bytes: int = sys.maxsize, is_remote: bool = False, remover: SampleRemover | None = None
 ) -> bytes:
     """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`.
 
     If that process `is_remote`, it may lack the cache files of a `datasets.Dataset`, and also gets its rows.
-    `reduce` may pickle an object in another way, and returns None for the others.
+    The samples that a `remover` finds are left out.
     """
     import numpy as np
     import torch
@@ -146,8 +145,6 @@ def dumps(
 
     class Pickler(CloudPickler):
         def reducer_override(self, each: Any) -> Any:
-            if reduce and (reduced := reduce(each)):
-                return reduced
             is_dense = type(each) is np.ndarray or (isinstance(each, torch.Tensor) and each.layout == torch.strided)
             if file.size_bytes > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
                 raise TooLarge
@@ -178,6 +175,8 @@ def dumps(
                 return each.detach().clone().__reduce_ex__(4)
             return super().reducer_override(each)  # type: ignore[no-untyped-call]
 
+    if remover:
+        Pickler.persistent_id = staticmethod(remover.persistent_id)  # type: ignore[method-assign]
     file = _PickleParts()
     with objects.leaving_objects_out():
         Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]

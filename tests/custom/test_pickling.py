@@ -3,6 +3,7 @@
 import inspect
 import pickle
 import shutil
+import struct
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -15,7 +16,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedgen import Observer, RunFailed, SettingError, run, sweep
+from fedgen import Experiment, Observer, RunFailed, SettingError, run, sweep
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import PicklableException
 from fedgen.server.run.result import RunExited
@@ -94,6 +95,39 @@ def test_a_result_holds_no_samples(is_named, tiny, run_in, tmp_path, monkeypatch
     )
     done = forked.python(code, tmp_path)
     assert done.stdout.strip() == str(result.model()[0].bias.tolist()), done.stderr
+
+
+CLIENTS_SCRIPT = """
+import torch
+X, Y = torch.randn(70, 4, generator=torch.Generator().manual_seed(0)), torch.arange(70) % 4
+parts = {"north": (X[:23].clone(), Y[:23]), "south": (X[23:57].clone(), Y[23:57])}
+rows, numbers, MEAN = [*zip(X[:57], Y[:57].tolist())], X.tolist(), torch.zeros(23)
+def of_parts(): return torch.nn.Linear(parts["north"][0].shape[1], 4)
+def of_lists(): return torch.nn.Linear(len(rows[0][0]), len(numbers[0]))
+class Net(torch.nn.Linear):
+    def __init__(self): super().__init__(parts["south"][0].shape[1], len(rows[0][0]))
+    def forward(self, x): return super().forward(x - MEAN[:4])
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", ["of_parts", "of_lists", "Net"])
+def test_a_result_holds_no_list_of_samples_or_array_of_a_client(name, tiny, run_in, tmp_path, monkeypatch):
+    script = {"__name__": "__main__"}
+    exec(CLIENTS_SCRIPT, script)
+    monkeypatch.setattr(sys.modules["__main__"], name, script[name], raising=False)
+    x, y = script["X"], script["Y"]
+    train = {client: TensorDataset(*part) for client, part in script["parts"].items()}
+    data = {"train": train, "test": TensorDataset(x[57:], y[57:]), "clients": 2}
+    result = run_in(Experiment(data=data, model={"name": script[name]}, federation={"rounds": 1}))
+    (tmp_path / "result.pkl").write_bytes(contents := pickle.dumps(result))
+    assert not any(row.numpy().tobytes() in contents or struct.pack(">d", row[0]) in contents for row in x)
+    code = (
+        "import pickle, torch, warnings; result = pickle.load(open('result.pkl', 'rb')); "
+        "warnings.simplefilter('error', UserWarning); print(result.model()(torch.ones(4)).tolist())"
+    )
+    done = forked.python(code, tmp_path)
+    assert done.stdout.strip() == str(result.model()(torch.ones(4)).tolist()), done.stderr
 
 
 def test_an_object_that_cannot_be_pickled_is_named_but_loses_no_result(tiny, run_in):

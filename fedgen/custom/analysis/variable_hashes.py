@@ -30,6 +30,9 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.left_out_samples import is_stand_in
 from fedgen.custom.origin import is_user_code
 
+LEFT_OUT = "left out"
+"""In place of the hash of a variable whose samples a pickled result has left out."""
+
 RESOURCES = ("_thread.lock", "_thread.RLock", "_csv.writer")
 
 
@@ -144,6 +147,7 @@ class VariableReader(Hasher):
         self._current_variable = ""  # the name of the one that is being hashed, for messages
         self._opaque_values = set[str]()  # descriptions of the variables that cannot be hashed completely
         self._resources = set[str]()  # the same for those that hold locks and logs
+        self._left_out = set[str]()  # the names of those that hold stand-ins for samples
 
     def read(self) -> Variables:
         """Hash the variables until no new ones appear."""
@@ -163,10 +167,9 @@ class VariableReader(Hasher):
 
     def _hash_variable(self, name: str) -> str:
         self._current_variable = name
-        if is_stand_in(self._work_list[name]):
-            return ""
         try:
-            return self.digest(self._work_list[name]).hex()[:12]
+            digest = self.digest(self._work_list[name]).hex()[:12]
+            return LEFT_OUT if name in self._left_out else digest
         except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
             raise_if_bug()
             self._opaque_values.add(f"{name} cannot be hashed")
@@ -187,6 +190,9 @@ class VariableReader(Hasher):
 
     def digest(self, value: object) -> bytes:
         """Hash an object. A path within a project that was moved is hashed as it was before."""
+        if is_stand_in(value):
+            self._left_out.add(self._current_variable)
+            return b""
         if self._moved_folder and isinstance(value, str | PurePath):
             new_folder, old_folder = self._moved_folder
             is_in_project = str(value) == new_folder or str(value).startswith(f"{new_folder}/")

@@ -27,7 +27,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.reachable_code import find_reach
-from fedgen.custom.analysis.variable_hashes import Variables, variables_read_by
+from fedgen.custom.analysis.variable_hashes import LEFT_OUT, Variables, variables_read_by
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.torch_sets.custom_samples import CustomSamples
@@ -222,8 +222,9 @@ class CurrentCode:
             variables = self._read_variables(names, move_of(place, folder), hashed_whole)
         if not variables.hashes:
             return {}
+        as_recorded = {name: before.get(name, "") for name, value in variables.hashes.items() if value == LEFT_OUT}
         return {
-            "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes},
+            "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes, **as_recorded},
             "portable_variables": variables.portable_hashes,
             "exact_variables": variables.exact_hashes,
             "imports_late": variables.imports_late,
@@ -348,7 +349,6 @@ def changes_of_model(identity: CodeIdentity, experiment: Experiment, folder: Pat
     now = CurrentCode().variables(names, folder, like=identity)
     # An object is found by its hash, unless the user passes a module in its place.
     compared = {name for name in now.variables.keys() & identity.variables.keys() if not name.startswith("object.")}
-    compared -= {name for name in compared if not now.variables[name]}  # such as the samples that a pickle left out
     before, after = (
         replace(each, variables={name: each.variables[name] for name in compared}) for each in (identity, now)
     )
