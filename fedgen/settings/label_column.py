@@ -14,7 +14,7 @@ SEVERAL_TARGETS = (
 
 def _refuse_several(value: object) -> object:
     if isinstance(value, list | tuple) and len(value) > 1:
-        raise conflict(f"data.dataset.label: expected one column, got {[*value]!r}; {SEVERAL_TARGETS}")
+        raise conflict(f"label: expected one column, got {[*value]!r}; {SEVERAL_TARGETS}")
     return value
 
 

@@ -20,7 +20,7 @@ def test_uneven_rows_are_told_to_be_evened(row, remedy, tmp_path):
 
 @pytest.mark.parametrize("name", ["table", "text"])
 def test_several_label_columns_are_told_where_they_can_be_predicted(name):
-    with pytest.raises(SettingError, match=r"data\.dataset\.label.*TensorDataset.*features"):
+    with pytest.raises(SettingError, match=r"(?<!\.)data\.dataset\.label: .*TensorDataset.*features"):
         Experiment(data={"dataset": {"name": name, "label": ["next", "later"]}})
 
 
