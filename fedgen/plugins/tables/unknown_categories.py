@@ -20,7 +20,10 @@ MAX_EXCESS_SHARE = 0.1
 """Unknown values are refused from so many rows on, if their share is so much above that of the rare ones."""
 
 MIN_MISTYPED_LETTERS = 5
-"""The length from which a word is taken to be mistyped. Shorter ones, such as Iran and Iraq, are often that close."""
+"""The length from which any edit is taken for a typing error. Shorter words, such as Iran and Iraq, are that close."""
+
+MIN_SWAPPED_LETTERS = 4
+"""The length from which a swapped or doubled letter is. Codes of three letters often differ in their order alone."""
 
 WORD = re.compile(r"[^\W_]+|[+#<>]|-(?![^\W_])")
 """A word, or a sign that distinguishes names, as in A+ and A-."""
@@ -40,8 +43,10 @@ def _is_mistyped(typed: str, word: str) -> bool:
     start = next(place for place in range(len(word) + 1) if typed[place : place + 1] != word[place : place + 1])
     rest, expected = typed[start:], word[start:]
     is_swapped = rest == expected[1::-1] + expected[2:]
-    is_one_edit = is_swapped or rest[1:] in (expected, expected[1:]) or rest == expected[1:]
-    return len(word) >= MIN_MISTYPED_LETTERS and is_one_edit
+    is_doubled = start > 0 and rest == word[start - 1 :]
+    if is_swapped or is_doubled:
+        return len(word) >= MIN_SWAPPED_LETTERS
+    return len(word) >= MIN_MISTYPED_LETTERS and (rest[1:] in (expected, expected[1:]) or rest == expected[1:])
 
 
 def near_spellings(cells: Iterable[str], categories: Iterable[str]) -> dict[str, str]:

@@ -122,6 +122,11 @@ def test_a_misspelling_in_test_rows_alone_gets_a_warning(home, tmp_path):
     assert any("'formr' in test rows alone" in remark for remark in remarks)
 
 
+def test_a_short_word_is_mistyped_only_by_swapped_or_doubled_letters():
+    near = near_spellings(["mael", "hiigh", "car", "cards", "SOF"], ["male", "high", "card", "SFO"])
+    assert near == {"mael": "male", "hiigh": "high"}
+
+
 def test_other_words_are_no_near_spellings():
     pairs = {"Australia": "Austria", "Iraq": "Iran", "hypotension": "hypertension", "type III": "type II", "C#": "C"}
     assert near_spellings(pairs, pairs.values()) == {}
