@@ -26,7 +26,7 @@ from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested_settings import RATE, automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
-from fedgen.server.compare.shared_errors import without_quoted_values
+from fedgen.server.compare.shared_errors import without_exception_text
 from fedgen.server.formatting import bound_name, finite
 from fedgen.server.migrations.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.code_identity import CHANGED
@@ -199,7 +199,7 @@ def _read(folder: Path, study: Index | None) -> Run:
 
 
 def _shareable(warning: WarningNote) -> WarningNote:
-    return WarningNote(without_quoted_values(warning), warning.topic, warning.settings)
+    return WarningNote(without_exception_text(warning), warning.topic, warning.settings)
 
 
 def _with_planned_names(config: Table, planned: Mapping[str, object]) -> Table:
