@@ -21,13 +21,13 @@ from fedgen.data.preparation import has_unit_norm
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.data.reading import read_dataset
+from fedgen.federation.model.start_scaling import Rescaling
 from fedgen.files.keys import get
 from fedgen.lazy_samples import chunks, reads_on_demand
 from fedgen.parameters import Array
 from fedgen.server.run.notes.baseline import better_generator, describe_gaussian_defeat
 from fedgen.server.run.notes.earlier_run import EarlierData, EarlierRun, opening_other_runs
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS
-from fedgen.settings.predicates import DENSE_MODELS
 
 RANGE_OVERLAP = 0.6
 """The intersection over union below which two ranges of values differ; that of 0 .. 1 and -1 .. 1 is 0.5."""
@@ -128,9 +128,9 @@ class _Comparison:
     def _input_range(self, data: EarlierData | None) -> Iterator[Problem]:
         dataset, preparation = self.federation.dataset, self.earlier.preparation
         remedy = "use its units and its data.standardise"
-        # Weights that a dense model carries or has loaded fit the data's own units, whatever either run scales.
-        is_dense = self.federation.experiment.model.name in DENSE_MODELS
-        is_converted = bool(get(preparation, "model_scaling.inputs") or (is_dense and preparation))
+        # Weights that carry their scaling, or that are rewritten for this run's, fit the data's own units.
+        rescaling = Rescaling.of(self.federation.experiment, dataset, self.federation.method_traits.gradients)
+        is_converted = get(preparation, "model_scaling.inputs") or dataset.model_scaling.inputs or rescaling.inputs
         if data is not None and data.dataset.x.is_floating_point() and dataset.x.is_floating_point():
             theirs, ours = (_range_of(each.x, each if is_converted else None) for each in (data.dataset, dataset))
             yield from _other_range("it learned from inputs", theirs, ours, remedy)

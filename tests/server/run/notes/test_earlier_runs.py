@@ -6,6 +6,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 
 import fedgen
 from fedgen import SettingError
@@ -162,12 +163,16 @@ def test_other_units_are_named(x, messages, tmp_path):
     assert "in the range" in messages(dataset=images(tmp_path / "units.npz", x))
 
 
-def test_weights_need_the_preprocessing_of_their_run(tiny, data, classifier):
-    def notes(**tables):
-        federation = Federation(tiny(**{"data": data, **tables}, model={"weights": str(classifier)}))
+def test_weights_need_the_preprocessing_of_their_run(tiny, data, classifier, tmp_path):
+    def notes(model=(), **tables):
+        federation = Federation(tiny(**{"data": data, **tables}, model={"weights": str(classifier), **dict(model)}))
         return " ".join(problem.message for problem in problems_with_earlier_runs(federation))
 
-    assert "data.standardise" in notes(data=data | {"standardise": True})
+    # The first layer is rewritten for another scaling, unless it is a frozen one of an earlier version.
+    earlier = shutil.copytree(classifier, tmp_path / "earlier")
+    save_file(load_file(classifier / "model.safetensors"), earlier / "model.safetensors")
+    assert "data.standardise" not in notes(data=data | {"standardise": True})
+    assert "data.standardise" in notes({"weights": str(earlier), "trained": "head"}, data=data | {"standardise": True})
     assert "unit length" in notes(training={"wrappers": [{"name": "ggeur", "normalise": True, "start": "none"}]})
 
 
