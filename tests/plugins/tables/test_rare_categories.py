@@ -199,6 +199,20 @@ def test_the_samples_of_a_server_are_not_merged_unless_its_run_began_so(tmp_path
     assert offer_of(experiment, own_samples(experiment, file, merged)).reading.intake == merged.reading.intake
 
 
+def test_sites_refuse_another_coding_under_the_weights_of_a_run_that_counted_no_rare_rows(tmp_path):
+    run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES), tmp_path / "run")
+    preparation = json.loads((run / "preparation.json").read_text())
+    del preparation["intake"]["columns"][0]["rare_share"]  # as 0.10 has stored it
+    (run / "preparation.json").write_text(json.dumps(preparation))
+    table = {"name": "table", "path": str(tmp_path / "a.csv"), "label": "ill"}
+    file = SitesFile(tmp_path / "sites.toml", SitesKeys(names=["a", "b"], test=table))
+    experiment = for_sites(fedgen.Experiment(model={"name": "logistic", "weights": str(run)}), file)
+    offer = offer_of(experiment, own_samples(experiment, file))
+    read_labelled(offer.reading, tmp_path / "a.csv", tmp_path)
+    with pytest.raises(fedgen.SettingError, match="'grippe'"):
+        read_labelled(offer.reading, write(tmp_path / "b.csv", diagnosis=["grippe", "cold"] * 50), tmp_path)
+
+
 def test_the_command_prints_the_warning_without_a_place_in_the_source(tmp_path):
     run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES), tmp_path / "run", reading=6)
     command = [sys.executable, "-m", "fedgen.server", "export", run, "--out", tmp_path / "export"]

@@ -67,9 +67,10 @@ def with_final_categories(
         missing = "category" if earlier.missing == "category" else column.missing
         continued = replace(column, categories=earlier.categories, outside=earlier.outside, missing=missing)
         if _covers(continued, column.categories, empty):
-            is_counted = continued.outside == "other" and not IS_SAMPLE.get()
-            continued = replace(continued, rare_share=earlier.rare_share)
-            return _with_merged_cells(continued, cells, empty) if is_counted else continued
+            if continued.outside != "other":
+                return continued
+            continued = replace(continued, rare_share=earlier.rare_share or 0.0)
+            return continued if IS_SAMPLE.get() else _with_merged_cells(continued, cells, empty)
     merged = None if is_kept or IS_SAMPLE.get() else merge_rare(column.categories, Counter(cells), empty)
     if merged is None:
         return column
