@@ -24,7 +24,12 @@ from fedgen.server.compare.differences import complete_settings, result_affectin
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
-from fedgen.server.compare.requested_settings import RATE, automatic_settings, requested_settings
+from fedgen.server.compare.requested_settings import (
+    RATE,
+    automatic_settings,
+    requested_settings,
+    with_default_scaling_as_true,
+)
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
 from fedgen.server.compare.shared_errors import without_exception_text
 from fedgen.server.formatting import bound_name, finite
@@ -148,7 +153,7 @@ def _with_rate_origin(runs: Sequence[Run]) -> list[Mapping[str, object]]:
 
 def _read(folder: Path, study: Index | None) -> Run:
     stored = ShownRun(folder)
-    config = without_encoding(stored.config)
+    config = with_default_scaling_as_true(without_encoding(stored.config), stored)
     if dataset := get(config, "data.dataset"):
         config = put(config, "data.dataset", dataset_as_begun(stored, dataset))
     if stretched_from := stored.stretched_from:  # it differs from a run that was planned for all its rounds

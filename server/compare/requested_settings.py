@@ -6,7 +6,7 @@ import re
 import tomllib
 
 from fedgen.basics.json_types import Table
-from fedgen.files.keys import get
+from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import read_utf8
 from fedgen.server.store.file_names import EXPERIMENT
 from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
@@ -23,6 +23,14 @@ def automatic_settings(run: StoredRun) -> frozenset[str]:
         automatic |= {INTERVAL}
     written = {} if AUTOMATIC in run.environment else _written_with_auto_rule(run)
     return automatic | {BOUND} if written and not get(written, BOUND) else automatic
+
+
+def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
+    """Write a default scaling inside the model as true, as version 0.10 did, whose runs then share a row with these."""
+    for key in ("data.standardise", "data.standardise_targets"):
+        if get(config, key) == "model" and get(_read_written(run), key) == "default":
+            config = put(config, key, True)
+    return config
 
 
 def _read_written(run: StoredRun) -> Table:

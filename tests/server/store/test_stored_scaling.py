@@ -86,3 +86,4 @@ def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
     assert study.runs[0].folder == stored
     added = fedgen.load_experiment(study.runs[1].folder / "resolved.toml")
     assert (added.data.standardise, added.training.optimizer.params["lr"]) == (standardise, 0.1)
+    assert len(study.table().rows) == 1
