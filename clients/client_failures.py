@@ -23,7 +23,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.poisoning_check import poison_mixes_clients
 from fedgen.machine.device import HOST, gpu_errors, on_host
-from fedgen.machine.faults import check_machine
+from fedgen.machine_faults import check_machine
 from fedgen.parameters import Tensors
 from fedgen.privacy.release import apply_to_sent, private_parts
 

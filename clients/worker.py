@@ -29,11 +29,11 @@ from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.measurements import GIVEN
 from fedgen.lazy_samples import Measurement
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
-from fedgen.machine.faults import INSTALL
 from fedgen.machine.linux import allocated_bytes, peak_bytes, processor_name, resident_bytes
 from fedgen.machine.memory import MAX_BLOCK_BYTES, free_heap
 from fedgen.machine.native.library import missing
 from fedgen.machine.process import deterministic_if_possible, prepare_process
+from fedgen.machine_faults import INSTALL
 from fedgen.settings.experiment import Experiment
 
 Shared = TypeVar("Shared")

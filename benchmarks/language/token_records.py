@@ -28,6 +28,7 @@ Record = dict[str, list[int]]
 def token_records(seeds: list[int], tiny: bool) -> str:
     """Test loss per token after three rounds of one epoch on two clients. Each system draws its own random numbers."""
     transformers: Any = import_module("transformers")
+    torch.set_num_threads(1)  # as in a run
     rows = []
     with tempfile.TemporaryDirectory() as folder:
         for is_tagger, name, per_client, batch in ((True, ENCODER, 64, 8), (False, CAUSAL, 12, 4)):

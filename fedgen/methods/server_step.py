@@ -18,8 +18,8 @@ from fedgen.custom.overwriting import OverwriteWatcher
 from fedgen.custom.state_tree import as_bytes, as_tensor, decode_tree, encode_tree
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
-from fedgen.machine.faults import check_machine
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
+from fedgen.machine_faults import check_machine
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors

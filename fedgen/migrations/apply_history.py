@@ -16,7 +16,6 @@ from fedgen.migrations.history import (
     HISTORY,
     USER_FUNCTION,
     DefaultChanged,
-    Historical,
     SettingChange,
     Since,
     changes_of,
@@ -253,14 +252,3 @@ def defaults_that_follow(first: Tables, second: Tables) -> set[str]:
                 if is_other_default and setting.has_new_default(change):
                     paths.add(setting.path)
     return paths
-
-
-def historical_notes(tables: Tables) -> Iterator[str]:
-    """Yield a note for each switch that is set to the behaviour of an earlier version."""
-    for setting in declared_settings(tables):
-        history = setting.history
-        if isinstance(history.since, Historical) and not setting.equals(history.default):
-            yield (
-                f"{setting.path} = {format_value(setting.value)} repeats the behaviour of an earlier version "
-                "(see CHANGELOG.md); leave it out of new experiments"
-            )

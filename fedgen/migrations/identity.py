@@ -18,6 +18,11 @@ from fedgen.settings.predicates import Tables
 from fedgen.settings.text_encoding import without_encoding
 
 
+def identity_of(tables: Tables) -> str:
+    """Return `Experiment.identity` for the dump of an experiment."""
+    return frozen_hash.digest(decisive_settings(tables))
+
+
 def decisive_settings(tables: Tables) -> Table:
     """Return the settings that affect the result. A later setting is left out at one neutral value."""
     settings = with_hashed_switches(with_equivalent_defaults(without_encoding(tables)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,8 +13,6 @@ from fedgen.custom.object_names import plain_settings
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
-from fedgen.migrations.keys import migrate_tables
-from fedgen.migrations.retired import retired_in_use
 from fedgen.settings.component_tables import merge_value, with_automatic_choices
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import check_names, drop_others
@@ -25,7 +22,11 @@ def parse_experiment(
     text: str, source: str = "experiment", overrides: Mapping[str, object] | None = None
 ) -> Experiment:
     """Parse an experiment from TOML text, replacing dotted keys by `overrides`. Raises SettingError."""
-    tables = tables_of(text, source)
+    return single_experiment_of(parse_toml(text, source), source, overrides)
+
+
+def single_experiment_of(tables: Table, source: str, overrides: Mapping[str, object] | None = None) -> Experiment:
+    """Like `experiment_of`, but explain what to do with the tables of a sweep."""
     if "sweep" in tables:
         raise SettingError(
             f"{source} has a table [sweep], which asks for many runs: `fedgen sweep {source}` runs them, `fedgen run "
@@ -34,16 +35,8 @@ def parse_experiment(
     return experiment_of(tables, source, overrides)
 
 
-def tables_of(text: str, source: str) -> Table:
-    """Parse TOML text into tables with today's keys, as a run or a site of any version may have stored it."""
-    tables = parse_toml(text, source)
-    for key in retired_in_use(tables):
-        warnings.warn(f"{source}: {key} no longer exists, so today's behaviour applies", stacklevel=2)
-    return migrate_tables(tables)
-
-
 def parse_toml(text: str, source: str) -> Table:
-    """Parse TOML text as it is. Raises SettingError with the source and the line."""
+    """Parse TOML text. Raises SettingError with the source and the line."""
     try:
         return read_toml(text)
     except tomllib.TOMLDecodeError as error:

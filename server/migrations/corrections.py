@@ -27,7 +27,7 @@ from fedgen.migrations.conditions import (
 )
 from fedgen.migrations.retired import RETIRED, RetiredSwitch, retired_in_use
 from fedgen.server.store.file_names import CLIENT_TESTS, COLUMNS, PARTITION, PREPARATION
-from fedgen.server.store.merged_categories import has_merged_categories
+from fedgen.server.store.old_formats import has_merged_categories
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of

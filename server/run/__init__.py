@@ -2,5 +2,5 @@
 
 Read `start.py` first, then `runner.py`.
 
-May import all other packages of the server but `samples`; only the command line and `samples` import it.
+`SERVER_PACKAGES` in tests/project/test_layers.py says which packages it may import, and which may import it.
 """

@@ -34,6 +34,7 @@ from fedgen.server.run.backend import Backend, backend_of, idle_gpu_notes
 from fedgen.server.run.coordinator import coordinator_of
 from fedgen.server.run.notes.after_training import notes_after
 from fedgen.server.run.notes.earlier_run_checks import problems_with_earlier_runs
+from fedgen.server.run.notes.historical_settings import historical_notes
 from fedgen.server.run.notes.time_estimate import round_s
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
@@ -108,7 +109,8 @@ class Deployment:
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
         uses_ray = self.backend(federation).name == "ray"
         about_workers = [*model_on_cpu_notes(federation), *ObjectCopies.of(federation).notes()] if uses_ray else []
-        return [*problems, *notes(federation, of_data), *about_gpus, *about_workers]
+        historical = historical_notes(federation.unresolved)
+        return [*problems, *notes(federation, of_data), *historical, *about_gpus, *about_workers]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return notes_after(federation, run_state.state, counted_participants(federation, run_state))

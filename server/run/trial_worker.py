@@ -21,7 +21,7 @@ from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.progress import say
 from fedgen.machine.device import free_unused_models
-from fedgen.machine.faults import MachineFault
+from fedgen.machine_faults import MachineFault
 from fedgen.server.pools.pool import Interrupt, results_or_raise
 from fedgen.server.pools.worker_records import OTHER_DATA, can_ship, is_shipped, with_fixed_reading_day
 from fedgen.settings.experiment import Experiment, with_values

@@ -19,11 +19,11 @@ from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, 
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.keys import drop, get, paths
+from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.server.store.own_sources import named_parts
 from fedgen.server.store.pickled_objects import dumps
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.parsing import parse_experiment
 from fedgen.tracking.result import Result
 
 Dump = Callable[[object], bytes]
@@ -70,7 +70,7 @@ def _dumps_without_samples(run: StoredRun, client_counts: set[int], value: objec
     if remover.has_removed and not is_module(value) and value is _custom_model(run):
         from fedgen.federation.model.module_factory import build_with_seed
 
-        module, *_ = build_with_seed(parse_experiment(run.config_text))
+        module, *_ = build_with_seed(stored_experiment(run.config_text))
         if is_module(module):
             contents = dumps(BuiltModel(module), remover=remover)
     return pickle.dumps(WithoutSamples(contents))

@@ -18,13 +18,13 @@ from fedgen.machine.device import chosen_gpu, device_name
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.runs import without_dropped_runs
 from fedgen.server.compare.selection.choose import select_on_validation
-from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.code_identity import CodeIdentity
+from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.execution.concurrency import (
     AtOnce,

@@ -12,8 +12,9 @@ from fedgen.attacks.base import BaseAttack
 from fedgen.contracts import Aggregation
 from fedgen.federation import Federation
 from fedgen.methods.sgd import LocalSgd
-from fedgen.migrations.names import REMOVED_HOOKS, RENAMED, find_removed_hooks
+from fedgen.removed_hooks import REMOVED_HOOKS, find_removed_hooks
 from fedgen.rows import Combine
+from fedgen.server.migrations.removed_names import RENAMED
 
 
 class Forging(BaseAttack):
@@ -59,9 +60,33 @@ class WithHelper(LocalSgd):
         return block.start
 
 
+class Mixing(Mean):
+    def mix(self, rows):
+        return super().mix(rows)
+
+
+class UsesInheritedHelper(Mixing):
+    def aggregate(self, updates, weights, context):
+        return Aggregation(torch.stack([self.mix(row) for row in updates.collect()]).mean(0))
+
+
+class UsesInProperty(SendsDeltas):
+    @property
+    def linear(self):
+        return not self.deltas
+
+
+class UsesUnderDecorator(Mixing):
+    @classmethod
+    @torch.no_grad()
+    def twice(cls, rows):
+        return cls().mix(2 * rows)
+
+
 @pytest.mark.parametrize(
     ("tables", "names"),
     [
+        ({"aggregation": {"rule": Mixing}}, "'mix'.*'batched'"),
         ({"byzantine": {"attack": Forging, "clients": 1}}, "'forge'.*'forger'"),
         ({"aggregation": {"rule": SendsDeltas}}, "'deltas'.*'sends_change'"),
         ({"training": {"method": Personal}}, "'own_models'.*'personalised_models'"),
@@ -72,7 +97,9 @@ def test_a_removed_hook_is_refused_with_its_successor(tables, names, tiny):
         Federation(tiny(**tables))
 
 
-@pytest.mark.parametrize("component", [Upgraded, WithParameter, WithHelper, Medoid])
+@pytest.mark.parametrize(
+    "component", [Upgraded, WithParameter, WithHelper, Medoid, UsesInheritedHelper, UsesInProperty, UsesUnderDecorator]
+)
 def test_a_successor_a_parameter_and_a_helper_are_accepted(component):
     assert not [*find_removed_hooks(component)]
 

@@ -35,7 +35,7 @@ from fedgen.server.run.result import Result
 from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings import combinations
-from fedgen.settings.parsing import parse_experiment, parse_values, tables_of
+from fedgen.settings.parsing import parse_experiment, parse_toml, parse_values
 from fedgen.settings.stored_parts import read_parts
 
 DOCUMENTS = sorted(
@@ -86,7 +86,7 @@ def experiment_problems(text: str) -> list[str]:
 
 def check_experiment(text: str, source: str) -> None:
     """Raises SettingError if the text is no experiment, no study of possible ones, and no schema of a table."""
-    tables = tables_of(text, source)
+    tables = parse_toml(text, source)
     if "columns" in tables:
         declaration_of(text, Path(source))
     elif "sweep" in tables:

@@ -12,6 +12,7 @@ from torch.nn import CrossEntropyLoss
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced_weights
 from fedgen.federation import Federation
+from fedgen.migrations.identity import decisive_settings
 from fedgen.settings.experiment import Experiment
 from fedgen.training.engines.stacked_losses import objective_of
 
@@ -63,4 +64,4 @@ def test_experiments_without_weights_or_smoothing_keep_their_identity() -> None:
     plain = experiment()
     assert plain.identity == experiment(label_smoothing=0.0).identity
     assert plain.identity != experiment(label_smoothing=0.1).identity
-    assert "class_weights" not in plain.decisive["model"]
+    assert "class_weights" not in decisive_settings(plain.model_dump())["model"]

@@ -17,11 +17,11 @@ import sys
 from pathlib import Path
 from fedgen.server.experiment_file import read_text
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.parsing import tables_of
+from fedgen.settings.parsing import parse_toml
 from fedgen.settings.names import check_names
 
 path = Path(sys.argv[1])
-check_names(tables_of(read_text(path), str(path)), Experiment)
+check_names(parse_toml(read_text(path), str(path)), Experiment)
 print("no mistake")
 """
 

@@ -7,15 +7,15 @@ import pytest
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import check_names
-from fedgen.settings.parsing import tables_of
+from fedgen.settings.parsing import parse_toml
 
 
 def error_message(text: str) -> str:
     """What both checks say of an experiment file."""
     with pytest.raises(SettingError) as first:
-        check_names(tables_of(text, "it"), Experiment)
+        check_names(parse_toml(text, "it"), Experiment)
     with pytest.raises(SettingError) as full:
-        Experiment(**tables_of(text, "it"))
+        Experiment(**parse_toml(text, "it"))
     assert str(first.value) == str(full.value)
     return str(full.value)
 

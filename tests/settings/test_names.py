@@ -13,7 +13,7 @@ import torch
 from fedgen import Experiment
 from fedgen.errors import SettingError
 from fedgen.settings.names import check_names
-from fedgen.settings.parsing import tables_of
+from fedgen.settings.parsing import parse_toml
 
 WRONG = """
 [training]
@@ -57,17 +57,17 @@ print(main(sys.argv[1:]), *{"torch", "numpy"} & sys.modules.keys())
 )
 def test_names_are_reported_as_by_the_full_check(text: str):
     with pytest.raises(SettingError) as full:
-        Experiment(**tables_of(text, "it"))
+        Experiment(**parse_toml(text, "it"))
     with pytest.raises(SettingError) as first:
-        check_names(tables_of(text, "it"), Experiment)
+        check_names(parse_toml(text, "it"), Experiment)
     assert sorted(str(first.value).splitlines()) == sorted(str(full.value).splitlines())
 
 
 def test_wrong_values_do_not_hide_wrong_names():
     with pytest.raises(SettingError) as full:
-        Experiment(**tables_of(WRONG, "it"))
+        Experiment(**parse_toml(WRONG, "it"))
     with pytest.raises(SettingError) as first:
-        check_names(tables_of(WRONG, "it"), Experiment)
+        check_names(parse_toml(WRONG, "it"), Experiment)
     names = [line for line in str(full.value).splitlines() if " not known" in line or "unknown key" in line]
     assert len(names) == 9
     assert {*names} <= {*str(first.value).splitlines()} <= {*str(full.value).splitlines()}
@@ -79,18 +79,17 @@ def test_wrong_values_do_not_hide_wrong_names():
         ("", None),
         ('[training]\nmethod = "servergen"\noptimizer = { beta1 = 0.5 }', None),
         ('[aggregation]\nrule = { name = "json:Mine", ff = 3 }', "aggregation.rule"),
-        ("[federation]\ntopology = 3", None),
         ("[gossip]\ntopology = { degree = 4 }", None),
         ("[faults]\nloss = 0.1\n[data]\nclients = 1", "faults.loss"),
     ],
 )
 def test_checks_that_need_the_components_are_left_to_the_full_check(text: str, refused_key: str | None):
     """The first check accepts each text, but not with a misspelt key. The full check has the last word."""
-    check_names(tables_of(text, "it"), Experiment)
+    check_names(parse_toml(text, "it"), Experiment)
     with pytest.raises(SettingError, match=r"^experiment\.sead[^\n]*$"):
-        check_names(tables_of(f"{text}\n[experiment]\nsead = 1", "it"), Experiment)
+        check_names(parse_toml(f"{text}\n[experiment]\nsead = 1", "it"), Experiment)
     with pytest.raises(SettingError, match=refused_key) if refused_key else nullcontext():
-        Experiment(**tables_of(text, "it"))
+        Experiment(**parse_toml(text, "it"))
 
 
 class TakesRunInfo(torch.nn.Linear):
@@ -106,7 +105,7 @@ def test_a_key_with_a_reserved_name_is_explained():
 def test_no_error_hides_another_one():
     text = '[model]\nname = "mpl"\nhidden = 3\nloss = "l3"\nmetrics = ["acuracy", "f2"]\ninit = "x"'
     with pytest.raises(SettingError) as caught:
-        Experiment(**tables_of(text, "it"))
+        Experiment(**parse_toml(text, "it"))
     keys = [line.partition(":")[0] for line in str(caught.value).splitlines()]
     assert sorted(keys) == ["model", "model.init", "model.loss", "model.metrics.0", "model.metrics.1"]
     with pytest.raises(SettingError) as caught:
@@ -150,6 +149,6 @@ def test_torch_is_not_imported_for_a_name_in_a_sweep(tmp_path: Path, more: str):
     ],
 )
 def test_an_optional_component_is_not_taken_for_a_list(text: str):
-    check_names(tables_of(text, "it"), Experiment)
+    check_names(parse_toml(text, "it"), Experiment)
     with pytest.raises(SettingError, match="zzz"):
-        check_names(tables_of(text.replace(" }", ", zzz = 1 }"), "it"), Experiment)
+        check_names(parse_toml(text.replace(" }", ", zzz = 1 }"), "it"), Experiment)

@@ -16,6 +16,7 @@ from fedgen.aggregation.median import Median
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
+from fedgen.migrations.identity import decisive_settings
 from fedgen.server.store import checkpoint
 from fedgen.server.store.logs import read_lines
 from fedgen.spsa.gossip.commutative_step import add_units
@@ -68,8 +69,8 @@ def assert_agree(result, honest):
 def test_the_default_encoding_depends_on_shared_and_older_files_keep_their_identity():
     assert experiment().training.method.params["code"] == "log8"
     own = Experiment(training={"method": "spsa"})
-    assert own.decisive["training"]["method"]["code"] == "int8"
-    assert "shared" not in own.decisive["training"]["method"]
+    assert decisive_settings(own.model_dump())["training"]["method"]["code"] == "int8"
+    assert "shared" not in decisive_settings(own.model_dump())["training"]["method"]
 
 
 @given(

@@ -32,9 +32,9 @@ from fedgen.machine.device import (
     on_host,
     release_gpu_memory,
 )
-from fedgen.machine.faults import MachineFault
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.machine.products import kernel_name, with_plain_products
+from fedgen.machine_faults import MachineFault
 
 Batch = TypeVar("Batch")
 

@@ -19,7 +19,7 @@ from fedgen.errors import SettingError
 from fedgen.files.measurements import GIVEN, TAKEN, key_of, load_or_measure, measure_once
 from fedgen.files.progress import count_sample
 from fedgen.lazy_samples import Content, Measurement, SampleReader
-from fedgen.machine.faults import MachineFault
+from fedgen.machine_faults import MachineFault
 
 if TYPE_CHECKING:
     from PIL.Image import Image

@@ -13,9 +13,9 @@ from fedgen.clients.worker import Worker
 from fedgen.custom.tracebacks import sendable
 from fedgen.errors import StopRequested
 from fedgen.machine.device import gpu_errors
-from fedgen.machine.faults import MachineFault, check_machine
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.random_generator import shared_secret
+from fedgen.machine_faults import MachineFault, check_machine
 from fedgen.server.pools.collective.group_failures import GroupBroken, RankFailure
 from fedgen.server.pools.collective.process_groups import Membership, ProcessGroups
 from fedgen.server.pools.collective.rank_link import Diverged, RankLink, StepFailed

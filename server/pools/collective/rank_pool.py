@@ -25,9 +25,9 @@ from fedgen.clients.worker import Worker
 from fedgen.custom.tracebacks import sendable
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory, has_lost_gpu
-from fedgen.machine.faults import MachineFault, check_machine
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.machine.random_generator import shared_secret
+from fedgen.machine_faults import MachineFault, check_machine
 from fedgen.parameters import canonical
 from fedgen.rows import chunk_gram, columns_of
 from fedgen.server.pools.collective.rank_link import RankLink

@@ -28,9 +28,9 @@ from fedgen.federation.data.client_split import ClientSplit
 from fedgen.federation.samples import Loaded, keep_data_for, keep_received
 from fedgen.files import progress
 from fedgen.machine.device import gpu_errors
-from fedgen.machine.faults import blame_machine_for_files, check_machine
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import share_heap
+from fedgen.machine_faults import blame_machine_for_files, check_machine
 from fedgen.server.pools.collective.group_failures import RankFailure
 from fedgen.server.pools.collective.process_groups import Membership
 from fedgen.server.pools.collective.rank import Command, Rank, RankReply

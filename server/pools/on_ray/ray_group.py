@@ -14,8 +14,8 @@ from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
 from fedgen.machine.device import Nondeterministic, OutOfMemory
-from fedgen.machine.faults import MachineFault
 from fedgen.machine.gpu_notes import add_gpu_note
+from fedgen.machine_faults import MachineFault
 from fedgen.server.pools.collective.group_failures import RankFailure, group_error
 from fedgen.server.pools.collective.process_groups import Membership
 from fedgen.server.pools.collective.rank import Command, Rank, RankReply

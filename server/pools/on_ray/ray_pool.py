@@ -16,7 +16,7 @@ from fedgen.clients.remote_tensors import portable
 from fedgen.custom.objects import leaving_objects_out
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
-from fedgen.machine.faults import MachineFault
+from fedgen.machine_faults import MachineFault
 from fedgen.server.pools.on_ray.ray_broadcast import Broadcasts, Ref, SharedInput
 from fedgen.server.pools.on_ray.ray_supervisor import OUTPUT_S, RaySupervisor, SentBlock, WorkerSlot
 from fedgen.server.pools.on_ray.ray_workers import TaskResult, cause_of, end_idle_workers, fitting_workers, lost

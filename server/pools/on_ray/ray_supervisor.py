@@ -20,8 +20,8 @@ from fedgen.errors import GPU_ASSERTION, FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.lazy_samples import reads_on_demand
 from fedgen.machine.device import GpuLost, OutOfMemory, chosen_gpu, device_of, gpus
-from fedgen.machine.faults import MachineFault
 from fedgen.machine.ray_task import task_resources
+from fedgen.machine_faults import MachineFault
 from fedgen.server.formatting import format_count
 from fedgen.server.pools.on_ray.ray_broadcast import Ref, SharedInput, Token
 from fedgen.server.pools.on_ray.ray_cluster import connect

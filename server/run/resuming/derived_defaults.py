@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.server.migrations.corrections import RECORDS_BY_POSITION
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
@@ -26,9 +28,11 @@ _LIKENESS = ("data.dataset.path", "data.dataset.train", "model.loss", "model.nam
 
 def derives_otherwise(run: StoredRun) -> bool:
     """Return whether a run began before version 0.10, or before 0.11 on a Python data set, whose owners were pooled."""
-    precedes_standardising = "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ())
-    has_python_data = ":" in get(run.config, "data.dataset.name", "")
-    return precedes_standardising or (has_python_data and RECORDS_BY_POSITION.is_missing_in(run))
+    if "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ()):
+        return True
+    with suppress(SettingError):  # resolved.toml is damaged, which whoever continues the run reports
+        return RECORDS_BY_POSITION.is_missing_in(run) and ":" in get(run.config, "data.dataset.name", "")
+    return False
 
 
 def with_derived_as_begun(given: Experiment, begun: Experiment, run: StoredRun) -> Experiment:

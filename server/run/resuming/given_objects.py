@@ -13,6 +13,7 @@ from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.keys import paths
 from fedgen.files.shared.outages import exists
 from fedgen.migrations.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
+from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
@@ -81,7 +82,7 @@ def changes_in(
     objects.prefer(given.objects)
     stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
-    first = parse_experiment(experiment_file.read_text(path), str(path)) if exists(path) else stored
+    first = stored_experiment(experiment_file.read_text(path), str(path)) if exists(path) else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
     given = with_derived_as_begun(given, first, StoredRun(recorded.folder))

@@ -10,12 +10,13 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
+from fedgen.migrations.stored_toml import stored_tables
 from fedgen.server.experiment_file import read_text
 from fedgen.server.formatting import join_words
 from fedgen.server.store.file_names import ENVIRONMENT, EXPERIMENT, RESOLVED
 from fedgen.server.store.moved_project import as_overrides, find_moves, may_name_data, with_paths
 from fedgen.server.store.run_folder import read_object
-from fedgen.settings.parsing import parse_override, tables_of
+from fedgen.settings.parsing import parse_override
 from fedgen.settings.text_encoding import changed_encoding, without_encoding
 
 CHANGEABLE = ("runtime.", "tracking.")
@@ -47,14 +48,14 @@ def moved_in_file(folder: Path, path: Path) -> Table:
     """Return the overrides for the data whose paths or encoding in an experiment file differ from the run's first."""
     if not (folder / EXPERIMENT).is_file():
         return {}
-    first, given = (tables_of(read_text(each), str(each)) for each in (folder / EXPERIMENT, path))
+    first, given = (stored_tables(read_text(each), str(each)) for each in (folder / EXPERIMENT, path))
     return as_overrides(given, find_moves(first, given)) | changed_encoding(first, given)
 
 
 def check_same_file(folder: Path, path: Path, overrides: Mapping[str, object]) -> list[str]:
     """Raise SettingError unless the run began with this experiment file. Return notes on overrides that are missing."""
     stored = [folder / name for name in (EXPERIMENT, RESOLVED) if (folder / name).is_file()]
-    given, *known = (without_encoding(tables_of(read_text(each), str(each))) for each in (path, *stored))
+    given, *known = (without_encoding(stored_tables(read_text(each), str(each))) for each in (path, *stored))
     if known and not any(with_paths(given, find_moves(given, tables)) == tables for tables in known):
         tables = [f"[{name}]" for name in given | known[0] if given.get(name) != known[0].get(name)]
         raise SettingError(

@@ -9,10 +9,10 @@ from typing import Any, cast
 
 from fedgen.custom.object_names import hold_modules_again
 from fedgen.errors import SettingError
+from fedgen.migrations.stored_toml import stored_tables
 from fedgen.server.experiment_file import read_text
 from fedgen.server.run.trained.without_gpu import Command
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.settings.parsing import tables_of
 
 
 def with_given_modules(command: Command) -> Command:
@@ -22,7 +22,7 @@ def with_given_modules(command: Command) -> Command:
     def call(run: Any, *arguments: Any, **named: Any) -> Any:
         folder = Path(getattr(run, "folder", run))
         with suppress(SettingError):  # which the command reports
-            _held_until_return = hold_modules_again(tables_of(read_text(folder / RESOLVED), RESOLVED))
+            _held_until_return = hold_modules_again(stored_tables(read_text(folder / RESOLVED), RESOLVED))
         return command(run, *arguments, **named)
 
     return cast(Command, call)

@@ -13,9 +13,9 @@ from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.machine.device import has_gpu
+from fedgen.migrations.stored_toml import stored_tables
 from fedgen.server.experiment_file import read_text
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.settings.parsing import tables_of
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -25,7 +25,7 @@ CUSTOM_NAME = re.compile(r"\w:\w")
 def gpu_of_custom_model(folder: Path) -> str:
     """Return the name of the GPU on which a run has trained a custom model; "" for other runs and folders."""
     with suppress(SettingError):  # which the command reports
-        tables = tables_of(read_text(folder / RESOLVED), RESOLVED)
+        tables = stored_tables(read_text(folder / RESOLVED), RESOLVED)
         device = str(get(tables, "training.device"))
         if device.startswith("cuda") and CUSTOM_NAME.search(str(tables.get("model"))):
             return device

@@ -19,10 +19,10 @@ from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import is_file
+from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.migrations.code_pages import with_code_page
 from fedgen.server.migrations.corrections import dataset_as_begun
-from fedgen.server.migrations.old_formats import reading_day_of
 from fedgen.server.migrations.token_records import find_faults, with_saved_head
 from fedgen.server.run.coordinator import preparing_on_worker
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
@@ -32,11 +32,11 @@ from fedgen.server.run.resuming.moved_experiment import at_paths_of
 from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
 from fedgen.server.store.code_identity import CodeChanges
+from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
 from fedgen.settings.experiment import Experiment, with_reading_day, with_values
-from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.text_encoding import changed_encoding
 
 
@@ -132,7 +132,7 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
     """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
-    experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
+    experiment = stored_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:

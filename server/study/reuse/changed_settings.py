@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedgen.migrations import apply_history
+from fedgen.migrations.identity import decisive_settings
 from fedgen.migrations.retired import without_retired
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.reuse.stored_settings import SCALING_KEYS, nest_settings
@@ -27,7 +28,7 @@ def changed_common_settings(stored: Mapping[str, object], experiment: Experiment
     old_as_stored = result_affecting_settings(old_tables)
     new_as_stored = result_affecting_settings(apply_history.without_earlier_values(new_tables, unknown_to_old_version))
 
-    hashed_settings = result_affecting_settings(experiment.decisive)
+    hashed_settings = result_affecting_settings(decisive_settings(experiment.model_dump()))
     dependent_defaults = apply_history.defaults_that_follow(old_tables, new_tables)
     if experiment.training.compute_loss:  # for which these defaults meant false in version 0.10
         dependent_defaults |= {key for key in SCALING_KEYS if (old.get(key), new.get(key)) == ("default", False)}

@@ -23,7 +23,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.samples import load_dataset
 from fedgen.files import measurements
-from fedgen.machine.faults import MachineFault
+from fedgen.machine_faults import MachineFault
 from fedgen.server.pools.worker_records import setup_of
 from fedgen.settings.experiment import Experiment
 

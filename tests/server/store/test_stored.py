@@ -21,15 +21,16 @@ from fedgen.data.dataset import Source
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.migrations.identity import decisive_settings
 from fedgen.server.cli import main
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.experiment_file import load_experiment
-from fedgen.server.migrations.old_formats import FORMAT
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.notes.after_training import broken_bound_warnings
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.logs import read_lines
+from fedgen.server.store.old_formats import FORMAT
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.changed_code import RunComparison
@@ -131,7 +132,7 @@ def shifted(honest, margin=0):
 
 def test_a_custom_attack_keeps_a_parameter_that_backdoors_gained_later_in_its_identity():
     experiment = Experiment(byzantine={"attack": {"name": f"{__name__}:shifted", "margin": 0}, "clients": 2})
-    assert experiment.decisive["byzantine"]["attack"]["margin"] == 0
+    assert decisive_settings(experiment.model_dump())["byzantine"]["attack"]["margin"] == 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,7 +26,7 @@ from fedgen.server.study.planning.plan import plan_runs
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.study import Study as Opened
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.parsing import tables_of
+from fedgen.settings.parsing import parse_toml
 
 SMALL = Experiment(
     data={"clients": 6}, model={"name": "logistic"}, training={"steps": 1}, federation={"rounds": 2, "cohort": 6}
@@ -120,7 +120,7 @@ training.optimizer.lr = [0.00316228, 0.1]
 
 
 def labels(text: str) -> Any:
-    tables = tables_of(FILE.format(text), "file")
+    tables = parse_toml(FILE.format(text), "file")
     table = parse_sweep(tables.pop("sweep"), "file")
     plan_runs(tables, table, "file")
     return table.labels

@@ -15,7 +15,7 @@ from fedgen.files.text import read_text
 from fedgen.plugins.flower.client_app_method import flatten_config
 from fedgen.plugins.flower.private import get_flwr_home
 from fedgen.server.formatting import format_count
-from fedgen.settings.parsing import tables_of
+from fedgen.settings.parsing import parse_toml
 
 NODES = 10
 """The number of nodes of an app that names none."""
@@ -56,7 +56,7 @@ def tables_of_app(file: Path) -> Table:
 
 
 def _read(file: Path) -> Table:
-    return tables_of(read_text(file).content, str(file)) if file.is_file() else {}
+    return parse_toml(read_text(file).content, str(file)) if file.is_file() else {}
 
 
 def _refuse_scripts(files: list[Path]) -> None:

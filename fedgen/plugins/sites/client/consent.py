@@ -10,6 +10,7 @@ from fedgen.basics.amounts import format_count, human_bytes
 from fedgen.contracts.method import Traits
 from fedgen.contracts.table import question_of
 from fedgen.files.keys import paths
+from fedgen.migrations.stored_toml import stored_tables
 from fedgen.plugins.sites.client.check import Trial
 from fedgen.plugins.sites.client.gate import Gate
 from fedgen.plugins.sites.client.ledger import STOPPED, composed_epsilon, total_costs
@@ -24,7 +25,6 @@ from fedgen.plugins.sites.client.offer import (
 )
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.tables.schema import Schema
-from fedgen.settings.parsing import tables_of
 
 MAX_LISTED = 12
 """The maximum number of columns, classes or changes in a list."""
@@ -238,7 +238,7 @@ def _describe_changes(site: Site, offer: Offer) -> str:
     last = site.states.last_accepted(offer.digest)
     if last is None:
         return "It is the first experiment that this site accepts."
-    before, now = (dict(paths(tables_of(each.experiment, SOURCE))) for each in (last, offer))
+    before, now = (dict(paths(stored_tables(each.experiment, SOURCE))) for each in (last, offer))
     changes = [
         f"{key} is {now.get(key, 'not set')} (was {before.get(key, 'not set')})"
         for key in sorted(before.keys() | now.keys())

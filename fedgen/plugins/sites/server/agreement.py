@@ -25,6 +25,7 @@ from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.defaults.resolve_auto import apply_suggestions, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.files.keys import get
+from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.plugins.sites.client.keys import public_key
 from fedgen.plugins.sites.client.offer import Offer, RunManifest
@@ -33,11 +34,10 @@ from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.plugins.tables.inference.rare_categories import reading_sample
 from fedgen.server import experiment_file
-from fedgen.server.store.merged_categories import has_merged_categories
+from fedgen.server.store.old_formats import has_merged_categories
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.label_kinds import WITH_KIND
-from fedgen.settings.parsing import parse_experiment
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.version import __version__
 from fedgen.wire import bundle
@@ -260,7 +260,7 @@ def _roster_of(offer: Offer, file: SitesFile, run: str, replies: Mapping[str, Ma
 
 def keys_of(offer: Offer, file: SitesFile) -> tuple[str, ...]:
     """Return the sites' public keys if the experiment needs them. Raises SettingError if one is missing."""
-    if not parse_experiment(offer.experiment).end_to_end_encrypted:
+    if not stored_experiment(offer.experiment).end_to_end_encrypted:
         return ()
     for path in file.public_keys.values():
         public_key(path)

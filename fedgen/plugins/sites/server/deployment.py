@@ -20,6 +20,7 @@ from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Builder, Deployment, FinalModel
+from fedgen.server.run.notes.historical_settings import historical_notes
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.experiment import Experiment
@@ -69,6 +70,7 @@ class CrossSilo(Deployment):
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         sentences = [
             *notes(federation, of_data, of_training_samples=False),
+            *historical_notes(federation.unresolved),
             "the participants' own files are in the place of data.dataset, data.partition and data.feature_skew, and "
             "samples for validation are those that the file of --sites names",
         ]

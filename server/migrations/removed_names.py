@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
-import inspect
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 RENAMED: Mapping[str, Mapping[str, str]] = {
     "fedgen": {"judge": "evaluate_samples"},
@@ -79,50 +77,6 @@ RENAMED: Mapping[str, Mapping[str, str]] = {
 }
 """A package or module -> {removed name in it or below it: the new one}."""
 
-_TRAITS = ("gradients", "in_turns", "once", "replicated", "running_mean", "suggested")
-
-REMOVED_HOOKS: Mapping[str, Mapping[str, str]] = {
-    "object": {"idle": "ignored_settings", "takes": "target_types"},
-    "Attack": {"forge": "forger"},
-    "Partition": {"split_domains": "split"},
-    "PrivacyMechanism": {"expects": "fixed_divisor"},
-    "Rule": {"deltas": "sends_change", "from_gram": "gram_weights", "mix": "batched", "needs": "ignored_settings"},
-    "Method": {
-        **dict.fromkeys(_TRAITS, "traits"),
-        "assessment": "state_evaluator",
-        "findings": "exhibits",
-        "generators": "state_evaluator",
-        "logged": "log",
-        "own_models": "personalised_models",
-        "prepared": "prepare_samples",
-        "replayed": "log",
-        "shows": "exposes",
-        "trainings": "step_multiplier",
-        "unused": "ignored_settings",
-    },
-    "FedSyn": {"stays": "local_columns", "travels": "sent_columns"},
-    "Generative": {
-        "constants": "class_statistics",
-        "first": "initial_model",
-        "judge": "sample_evaluator",
-        "known": "label_counts",
-        "part": "layout_of_columns",
-        "rows_of": "assemble_models",
-        "scattered": "has_local_generators",
-        "trained": "generators_of",
-    },
-    "Ggeur": {"augmentations": "augment_clients", "augmented": "augment_block", "head": "fit_head"},
-    "ServerGen": {"sent": "update_layout"},
-    "Spsa": {
-        "first_state": "build_initial_state",
-        "form": "log_format",
-        "near_limit": "describe_near_limit",
-        "on_grid": "round_to_grid",
-        "relayed": "relay",
-    },
-}
-"""A base class -> {member that fedgen no longer reads: its successor}."""
-
 _MISSING_NAME = (
     r"cannot import name '(?P<name>\w+)' from '(?P<module>[\w.]+)'",
     r"module '(?P<module>[\w.]+)' has no attribute '(?P<name>\w+)'",
@@ -134,23 +88,10 @@ def describe_renaming(error: Exception) -> str:
     """Give the new name if an import has failed for lack of a removed one; otherwise return "".
 
     >>> describe_renaming(ImportError("cannot import name 'Facts' from 'fedgen.contracts.method' (method.py)"))
-    'Facts is now RunInfo'
+    'as Facts is now RunInfo'
     """
-    for match in filter(None, (re.match(pattern, str(error)) for pattern in _MISSING_NAME)):
+    for match in filter(None, (re.search(pattern, str(error)) for pattern in _MISSING_NAME)):
         for home, names in RENAMED.items():
             if f"{match['module']}.".startswith(f"{home}.") and match["name"] in names:
-                return f"{match['name']} is now {names[match['name']]}"
+                return f"as {match['name']} is now {names[match['name']]}"
     return ""
-
-
-def find_removed_hooks(component: type) -> Iterator[str]:
-    """Describe each removed hook that a component's custom classes define without its successor."""
-    builtin = [each for each in component.__mro__ if each is object or each.__module__.startswith("fedgen.")]
-    custom = [each for each in component.__mro__ if each not in builtin]
-    defined = {name: member for each in custom for name, member in vars(each).items()}
-    parameters = {each.name for each in dataclasses.fields(component)} if dataclasses.is_dataclass(component) else ()
-    for base in builtin:
-        for old, new in REMOVED_HOOKS.get(base.__name__, {}).items():
-            is_helper = old in parameters or (old in _TRAITS and inspect.isfunction(defined.get(old)))
-            if old in defined and new not in defined and not is_helper:
-                yield f"defines {old!r}, which fedgen no longer reads (define {new!r} instead)"

@@ -1,7 +1,7 @@
 """The paths that modules had up to version 0.5, which pickles, stored settings and stored hashes still contain.
 
-`modules.json` maps each old path to the current one. When a module of a released version moves, add it there, or
-change its entry. An old path must never become that of another module.
+`stable_paths.json` maps each old path to the current one. When a module of a released version moves, add it there,
+or change its entry. An old path must never become that of another module.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from importlib.machinery import ModuleSpec
 from pkgutil import get_data
 from types import ModuleType
 
-CURRENT_PATHS: dict[str, str] = json.loads(get_data("fedgen.migrations", "modules.json") or b"")
+CURRENT_PATHS: dict[str, str] = json.loads(get_data("fedgen.custom", "stable_paths.json") or b"")
 
 _OLD_PATHS = {current: old for old, current in CURRENT_PATHS.items()}
 
