@@ -34,7 +34,7 @@ from fedgen.files.progress import say
 from fedgen.machine.memory import free_heap
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.frozen_cache import FrozenLayers
-from fedgen.models.hub.task_modules import LanguageModel
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.models.inspection.find_frozen import collecting_cacheable_layers, find_cacheable_layers, is_worth_caching
 from fedgen.models.model import Model
 from fedgen.models.weightless_copies import needs_values
@@ -91,7 +91,12 @@ def probe_model(
     module_changes_itself = not model.changes_only_weights
     if module_changes_itself:  # even its frozen layers may then change
         return model, FrozenLayers()
-    return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
+    frozen = find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
+    if isinstance(model.skeleton, Pretrained):  # as for a model by name; filling the cache costs a pass per sample
+        layers = [model.skeleton.get_submodule(call.path) for call in frozen.calls]
+        if model.answers is not None or not is_worth_caching(model.skeleton, layers):
+            return model, frozen.without_cache()
+    return model, frozen
 
 
 def _release_trial_modules(model: Model) -> None:
