@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from fedgen.machine.device import HOST, OutOfMemory, gpu_errors
 from fedgen.machine.host_copies import select
-from fedgen.models.length_groups import length_groups
+from fedgen.models.base.length_groups import length_groups
 from fedgen.parameters import Tensors
 
 Forward = Callable[[Tensor], Tensor]

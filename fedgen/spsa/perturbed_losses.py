@@ -23,7 +23,7 @@ from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
-from fedgen.models.length_groups import length_groups
+from fedgen.models.base.length_groups import length_groups
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel

@@ -15,10 +15,11 @@ from torch.nn import functional
 
 from fedgen import run
 from fedgen.federation import Federation
-from fedgen.models import chunked_evaluation, length_groups
+from fedgen.models import chunked_evaluation
+from fedgen.models.base import length_groups
+from fedgen.models.base.length_groups import RowEnds, group_rows
 from fedgen.models.hub.task_modules import LanguageModel, Outputs
 from fedgen.models.inspection.padding_trial import ignores_padding
-from fedgen.models.length_groups import RowEnds, group_rows
 from fedgen.training.engines import workspace
 
 LENGTHS = [50, 2, 3, 48, 2, 4, 3, 2, 3, 4, 2, 3]
@@ -147,6 +148,21 @@ def test_a_head_on_cached_layers_gets_whole_batches(folder):
     model = Federation(experiment_of(folder, "sentiment", LONG_TEXTS, trained=trained)).learner.model
     assert model.frozen.in_training
     assert not model.ignores_padding
+
+
+@pytest.mark.transformers
+def test_an_object_with_adapters_in_all_blocks_is_grouped_and_not_cached(folder):
+    import peft
+    import transformers
+
+    config = transformers.AutoConfig.from_pretrained(folder / "sentiment", num_hidden_layers=8)
+    module = transformers.BertForSequenceClassification(config)
+    adapted = peft.get_peft_model(module, peft.LoraConfig(target_modules=["query"], task_type="SEQ_CLS"))
+    data = LONG_TEXTS | {"tokenizer": str(folder / "sentiment")}
+    model = Federation(experiment_of(folder, "sentiment", data).replace(model={"name": adapted})).learner.model
+    assert model.ignores_padding
+    assert not model.frozen.calls
+    assert model.frozen.uncached, "its frozen layers still have no dropout"
 
 
 def classifier(kind, **options):

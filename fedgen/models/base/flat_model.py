@@ -19,6 +19,7 @@ from fedgen.machine.device import HOST, ModelTooLarge
 from fedgen.machine.host_copies import readable, with_host_copy
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.activation_checkpointing import checkpoint_blocks
+from fedgen.models.base.length_groups import RowEnds
 from fedgen.models.changing_buffers import BATCH_COUNTER, RowForm, StatePolicy
 from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.functional import (
@@ -27,7 +28,6 @@ from fedgen.models.functional import (
 from fedgen.models.generation import at_scored_tokens
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
-from fedgen.models.length_groups import RowEnds
 from fedgen.models.objectives import Call
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
 from fedgen.models.shared_weights import SharedWeights

@@ -12,7 +12,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_custom
 from fedgen.machine.compilation import is_compiled
 from fedgen.machine.random_generator import evaluating, isolated_rng
-from fedgen.models.length_groups import predicts_tokens, text_lengths
+from fedgen.models.base.length_groups import predicts_tokens, text_lengths
 
 KNOWN_PACKAGES = frozenset({"bitsandbytes", "fedgen", "peft", "torch", "transformers"})
 """The packages whose layers treat each sample alone, except for BatchNorm and mixtures of experts."""

@@ -18,7 +18,7 @@ from fedgen.machine.device import HOST
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.host_copies import select
 from fedgen.machine.random_generator import isolated_rng
-from fedgen.models.length_groups import length_groups
+from fedgen.models.base.length_groups import length_groups
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.models.tensor_kinds import tensor_of

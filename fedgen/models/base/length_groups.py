@@ -1,6 +1,6 @@
 """Divides a batch of texts into groups of similar length, so that a model computes little padding.
 
-The groups follow from the batch and the kind of device alone. `inspection/padding_trial.py` says which models get them.
+The groups follow from the batch and the kind of device alone. `padding_trial.py` says which models get them.
 """
 
 from __future__ import annotations
