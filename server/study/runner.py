@@ -7,7 +7,7 @@ study's `index`, which is stored as study.json, lists the names of all runs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from fedgen.basics.cached_property import lazy_property
@@ -120,12 +120,14 @@ class StudyRunner:
             count_executed_runs(runs), is_tuned=index.select is not None, has_attacks=has_attacks
         )
         self._hub_revisions = HubRevisions(index, runs)
-        self._metric = SelectionMetric(index.select["on"], runs, index.folder) if index.select else None
+        self._metric = None
+        if index.select and not options.accept_code:  # changed code may have other metrics than the stored runs
+            self._metric = SelectionMetric(index.select["on"], runs, index.folder)
 
-    def check_selection(self) -> None:
+    def check_selection(self, superseded: Collection[str]) -> None:
         """Raise SettingError if it is known before the first run that none will have the metric of `select.on`."""
         if self._metric:
-            self._metric.check_before_runs(self.options.search_path)
+            self._metric.check_before_runs(self.options.search_path, superseded)
 
     @lazy_property
     def project(self) -> StudyProject:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from pathlib import Path
 
 from fedgen.errors import FedgenError
@@ -79,10 +79,11 @@ class SelectionMetric:
             self._known |= metrics
             self._unknown_kinds.discard(self._kinds[name])
 
-    def check_before_runs(self, search_path: Sequence[str]) -> None:
+    def check_before_runs(self, search_path: Sequence[str], superseded: Collection[str]) -> None:
         """Build one run of each kind, unless a stored run or the settings have the metric. Raises SettingError."""
         for run in self._runs:
-            self.read(run.name)
+            if run.name not in superseded:
+                self.read(run.name)
         if not any(_lists_metric(run.experiment, self._on) for run in self._runs):
             with reusing_data():
                 for run in self._first_of_kinds(self._runs):

@@ -79,9 +79,8 @@ def check_reported(on: str, known: Collection[str]) -> None:
     if on in known:
         return
     usable = [name for name in known if not why_metric_cannot_select(name)]
-    remedy = "they have no validation samples, so set data.validation"
-    if usable:
-        remedy = f"{suggest(on, usable)} (model.metrics adds others, and a custom one must declare lower_is_better)"
+    remedy = suggest(on, usable) if usable else "data.validation must give them validation samples"
+    remedy += " (model.metrics adds metrics, and a custom one must declare lower_is_better)"
     raise SettingError(f"select: {on} is not a metric by which these runs can be selected; {remedy}")
 
 

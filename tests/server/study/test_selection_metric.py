@@ -58,3 +58,15 @@ def test_a_study_with_custom_metrics_stops_at_its_first_run(tmp_path):
         study(tmp_path, "validation_hit", training={"evaluate": evaluate})
     assert len([*tmp_path.glob("runs/*")]) == 1
     assert study(tmp_path, "validation_hits", training={"evaluate": evaluate}).state == "completed"
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("option", ["rerun_changed", "accept_code"])
+def test_a_study_continues_once_its_metric_declares_a_direction(option, tmp_path, monkeypatch):
+    experiment = Experiment(**SMALL).replace(training={"evaluate": evaluate})
+    arguments = {"grid": {LR: [0.1, 1.0]}, "select": {"on": "validation_hits", "over": [LR]}, "runs_at_once": 1}
+    monkeypatch.delattr(evaluate, "lower_is_better")
+    with pytest.raises(SettingError, match="lower_is_better"):
+        sweep(experiment, out=tmp_path, progress=False, **arguments)
+    evaluate.lower_is_better = {"hits": False}
+    assert sweep(experiment, out=tmp_path, progress=False, **arguments, **{option: True}).state == "completed"
