@@ -423,6 +423,12 @@ def _merges_by_server_samples(run: StoredRun) -> bool:
     return has_sites and has_merged_categories(run.contents(PREPARATION), run.contents(COLUMNS))
 
 
+def _has_fused_adamw_in_reference(run: StoredRun) -> bool:
+    is_fused = get(run.config, "training.device", "cpu") != "cpu" or get(run.config, "model.name") == "gan"
+    training = get(run.config, "training.engine"), get(run.config, "training.optimizer.name")
+    return bool(is_fused and training == ("reference", "adamw"))
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -666,6 +672,7 @@ CORRECTIONS: tuple[Correction, ...] = (
     ),
     RECORDS_BY_POSITION,
     TAGS_AS_TOKENS,
+    Correction("reference_adamw", "the engine reference coupled AdamW's weight decay", _has_fused_adamw_in_reference),
 )
 """All corrections, oldest first."""
 

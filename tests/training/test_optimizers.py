@@ -20,6 +20,7 @@ def test_adamw_is_that_of_torch(form):
         optimizer.step(rows, weight.grad.clone(), state)
         reference.step()
     torch.testing.assert_close(rows, weight.detach())
+    assert type(optimizer.reference([weight])) is torch.optim.AdamW
 
 
 def test_nesterov_momentum_at_the_server_is_that_of_torch():

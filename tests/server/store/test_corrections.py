@@ -77,6 +77,7 @@ def test_the_faults_of_earlier_releases_are_listed(settings, last_faulty, correc
 
 
 SPSA = 'training = {compute_loss = "my:loss", method.name = "spsa"}\nmodel.metrics = ["auc"]\n'
+ADAMW = 'model.name = "gan"\ntraining.optimizer.name = "adamw"\n'
 LATE = 'gossip.clock = "events"\nfaults.late = 0.1\n'
 
 
@@ -85,8 +86,9 @@ LATE = 'gossip.clock = "events"\nfaults.late = 0.1\n'
     [
         ("late_delay", LATE + "virtual_time.stragglers = 0.2", LATE),
         ("selected_probabilities", SPSA + 'model.output_kind = "auto"', SPSA + 'model.output_kind = "logits"'),
+        ("reference_adamw", ADAMW + 'training.engine = "reference"', ADAMW + 'training.engine = "vmap"'),
     ],
-    ids=["late_delay", "selected_probabilities"],
+    ids=["late_delay", "selected_probabilities", "reference_adamw"],
 )
 def test_a_correction_concerns_only_runs_with_its_settings(name, affected, unaffected, tmp_path):
     (correction,) = (each for each in corrections.CORRECTIONS if each.name == name)
