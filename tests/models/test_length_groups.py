@@ -128,6 +128,14 @@ def test_both_passes_of_spsa_use_the_same_groups(folder, monkeypatch):
     torch.testing.assert_close(grouped.metrics, whole.metrics)
 
 
+@pytest.mark.transformers
+@pytest.mark.extra
+def test_the_hash_does_not_depend_on_the_workers(folder, tmp_path):
+    experiment = experiment_of(folder, "masked", LONG_TEXTS, {"block": 1}).replace(data={"clients": 2})
+    on_workers = experiment.replace(runtime={"backend": "processes", "workers": 2})
+    assert run(on_workers, tmp_path / "workers").sha256 == run(experiment, tmp_path / "serial").sha256
+
+
 def centred_loss(outputs, targets):
     return functional.cross_entropy(outputs - outputs.mean(0), targets, reduction="none")
 
