@@ -176,7 +176,7 @@ def dumps(
             return super().reducer_override(each)  # type: ignore[no-untyped-call]
 
     if remover:
-        Pickler.persistent_id = staticmethod(remover.persistent_id)  # type: ignore[method-assign]
+        Pickler.persistent_id = staticmethod(remover.persistent_id)  # type: ignore[assignment]
     file = _PickleParts()
     with objects.leaving_objects_out():
         Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]
