@@ -396,8 +396,9 @@ def test_table_is_current(document: Path) -> None:
     assert text == current, "the table is stale; write it anew with: make reference"
 
 
-def test_the_call_chain_of_a_round_names_functions_that_exist() -> None:
-    chain = next(each for each in fences((ROOT / "docs/design.md").read_text(), "text") if "run_round" in each.text)
+@pytest.mark.parametrize("call", ["check_federation", "run_round"])
+def test_the_call_chains_of_the_design_name_functions_that_exist(call: str) -> None:
+    chain = next(each for each in fences((ROOT / "docs/design.md").read_text(), "text") if call in each.text)
     for call, file in map(str.split, chain.text.splitlines()):
         for name in call.split("."):
             assert re.search(rf"\b(def|class) {name}\b", (ROOT / file).read_text()), call

@@ -1,4 +1,4 @@
 """The settings that follow from the data, the model or other settings, such as those that are "auto".
 
-Read `resolve_auto.py` first. Fixed defaults are in `fedgen.settings.sections`.
+`fedgen/derived_defaults.py` lists them in the order in which they apply.
 """

@@ -26,15 +26,15 @@ MEASURED_NUMBERS = 1 << 20
 """The eigenvalue of larger data comes from about so many numbers, spread evenly over the samples."""
 
 
-def with_regression_rate(experiment: Experiment, dataset: Dataset) -> Experiment:
+def with_regression_rate(experiment: Experiment, example_data: Dataset) -> Experiment:
     """Resolve `auto_optimizer` and `auto_schedule` of a regression. A value that is not the default was written."""
-    training, targets = experiment.training, dataset.model_scaling.targets
+    training, targets = experiment.training, example_data.model_scaling.targets
     resolved: Table = {}
     if training.auto_optimizer == FOR_REGRESSION:
         resolved["auto_optimizer"] = None
         is_open = training.optimizer.params.get("lr") in (Sgd.lr, "auto")
         if targets and is_open and derives_rate(experiment.model_dump()):
-            resolved["optimizer"] = training.optimizer.model_dump() | {"lr": _stable_rate(experiment, dataset)}
+            resolved["optimizer"] = training.optimizer.model_dump() | {"lr": _stable_rate(experiment, example_data)}
     if training.auto_schedule == FOR_REGRESSION:
         resolved["auto_schedule"] = None
         is_open = training.schedule.name == "constant" and derives_schedule(experiment.model_dump())

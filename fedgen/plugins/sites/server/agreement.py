@@ -16,13 +16,13 @@ from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
+from fedgen.derived_defaults import apply_defaults
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.data.client_split import ClientSplit
 from fedgen.federation.data.label_counts import Holdings
 from fedgen.federation.defaults.hub_revisions import pin_revisions
-from fedgen.federation.defaults.resolve_auto import apply_suggestions, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.files.keys import get
 from fedgen.migrations.stored_toml import stored_experiment
@@ -141,7 +141,7 @@ def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False)
     `is_new_run` is true for a new run, which the method may refuse.
     """
     ones = torch.ones(experiment.data.clients, dtype=torch.int64)
-    components = Components(apply_suggestions(resolve_device(experiment)), dataset, ones, None)
+    components = Components(apply_defaults("start", experiment), dataset, ones, None)
     if is_new_run:
         components.method.check_new_run()
     resolved = components.experiment
