@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations
 
@@ -84,3 +84,15 @@ def join_classes(parts: Sequence[tuple[Sequence[str], Sequence[str]]]) -> tuple[
         for label in labels
     ]
     return joined, {number: name for name, number in numbers.items()}
+
+
+def as_agreed(labels: Sequence[str], names: Sequence[str], agreed: Collection[str]) -> list[str]:
+    """Replace the numbers of a `ClassLabel` by its `names` if these are `agreed` classes, as the numbers may be too.
+
+    >>> as_agreed(["1", "-1"], ["no", "yes"], ["yes", "no"]), as_agreed(["1", "-1"], ["no", "yes"], ["0", "1"])
+    (['yes', '-1'], ['1', '-1'])
+    """
+    by_number = {str(number): name for number, name in enumerate(names)}
+    if all(by_number[label] in agreed for label in by_number.keys() & labels):
+        return [by_number.get(label, label) for label in labels]
+    return [*labels]

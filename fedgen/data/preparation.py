@@ -22,7 +22,7 @@ from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import GivenLabels, Targets
 from fedgen.contracts.text_model import TextForm
-from fedgen.data.class_labels import MISSING_LABEL, warn_of_missing_labels
+from fedgen.data.class_labels import MISSING_LABEL, as_agreed, warn_of_missing_labels
 from fedgen.data.intake import SKIP, ArrayInputReader
 from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
@@ -326,10 +326,10 @@ def _with_class_names(preparation: Preparation, raw: RawSamples, path: Path) -> 
         return raw
     cells = _cells(column, raw.beside, path)
     is_labelled = np.array(cells) != str(MISSING_LABEL)
-    by_number = {str(number): name for number, name in enumerate(names) if targets.has_declared_order}
+    agreed = names if targets.has_declared_order else targets.names
     return replace(
         raw,
-        beside={**raw.beside, column: [by_number.get(cell, cell) for cell in cells]},
+        beside={**raw.beside, column: as_agreed(cells, names, agreed)},
         blank=raw.blank | ~is_labelled,
         remarks=(*raw.remarks, *warn_of_missing_labels(str(path), is_labelled)),
     )

@@ -1,6 +1,7 @@
 """A Parquet file of Hugging Face keeps the class names and the missing label -1 of its `ClassLabel`."""
 
 import json
+from pathlib import Path
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ import torch
 import fedgen
 from fedgen.data.language.texts import Tokenizer
 from fedgen.data.preparation import read_labelled
+from fedgen.plugins.tables.drafting.draft import draft_schema
 from fedgen.server.run.trained.trained_model import read_preparation
 
 pa = pytest.importorskip("pyarrow")
@@ -91,12 +93,53 @@ def test_a_stored_run_keeps_the_classes_of_its_weights(tmp_path, name, reading):
     assert fedgen.load_data(experiment(dataset)).classes == ("-1", "0", "1", "2")
 
 
-@pytest.mark.parametrize(("name", "unlabelled"), [("text", 10), ("table", 0)])
-def test_a_participant_may_number_the_classes_differently(tmp_path, name, unlabelled):
-    settings = experiment(DATASETS[name](save(tmp_path / "pain.parquet")), tracking={"report": False})
+@each_dataset
+def test_a_test_file_without_labels_is_refused(tmp_path, name):
+    test = save(tmp_path / "test.parquet")
+    pq.write_table(pq.read_table(test).slice(60), test)
+    with pytest.raises(fedgen.SettingError, match=r"test\.parquet: all 10 samples have the label -1"):
+        fedgen.load_data(experiment(DATASETS[name](save(tmp_path / "pain.parquet")) | {"test": test}))
+
+
+def test_a_test_file_declares_the_classes_of_a_csv_file(tmp_path):
+    rows = [f"pain,{row % 3}.{row},{NAMES[row % 3]}" for row in range(30)]
+    (tmp_path / "pain.csv").write_text("\n".join(["text,size,label", *rows]))
+    table = DATASETS["table"](str(tmp_path / "pain.csv")) | {"test": save(tmp_path / "test.parquet")}
+    dataset = fedgen.load_data(experiment(table))
+    assert (dataset.classes, dataset.test_y.tolist()) == (tuple(NAMES), [0, 1, 2] * 20)
+
+
+def test_generated_rows_have_the_names_of_the_classes(tmp_path):
+    dataset = fedgen.load_data(experiment(DATASETS["table"](save(tmp_path / "pain.parquet"))))
+    assert [column.categories for column in dataset.schema.columns if column.role == "target"] == [tuple(NAMES)]
+
+
+def with_schema(folder, categories=NAMES):
+    columns = f'size = {{ type = "number" }}\nlabel = {{ type = "category", categories = {json.dumps(categories)} }}'
+    (folder / "pain.toml").write_text(f"[columns]\n{columns}\n")
+    return {"schema": str(folder / "pain.toml")}
+
+
+@pytest.mark.parametrize("categories", [NAMES, ["0", "1", "2"]])
+def test_a_schema_declares_the_names_or_the_numbers_of_the_classes(tmp_path, categories):
+    table = DATASETS["table"](save(tmp_path / "pain.parquet")) | {"test": save(tmp_path / "test.parquet")}
+    dataset = fedgen.load_data(experiment(table | with_schema(tmp_path, categories)))
+    assert dataset.classes == tuple(categories)
+    assert dataset.y.tolist() == dataset.test_y.tolist() == [0, 1, 2] * 20
+
+
+def test_a_drafted_schema_has_the_names_of_the_classes(tmp_path):
+    path = save(tmp_path / "pain.parquet")
+    assert {*draft_schema(Path(path)).columns["label"][0]["categories"]} == {*NAMES}
+
+
+@pytest.mark.parametrize(("name", "has_schema"), [("text", False), ("table", False), ("table", True)])
+def test_a_participant_may_number_the_classes_differently(tmp_path, name, has_schema):
+    dataset = DATASETS[name](save(tmp_path / "pain.parquet")) | (with_schema(tmp_path) if has_schema else {})
+    settings = experiment(dataset, tracking={"report": False})
     result = fedgen.run(settings, tmp_path / "run", progress=False)
     assert result.classes == tuple(NAMES)
     assert len(fedgen.predict(result, tmp_path / "pain.parquet").labels) == 70
-    save(tmp_path / "site.parquet", NAMES[::-1], unlabelled)
+    save(tmp_path / "site.parquet", NAMES[::-1])
     site = read_labelled(read_preparation(result.folder, settings), tmp_path / "site.parquet", tmp_path)
     assert site.y.tolist() == [0, 1, 2] * 20

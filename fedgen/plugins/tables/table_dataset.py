@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.basics.notes import Topic, prefixed
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.client_files import FileSplit, find_test_files
 from fedgen.data.holdout import draw_test_mask
@@ -27,6 +28,7 @@ from fedgen.plugins.tables.declared.declared_rows import rows_of
 from fedgen.plugins.tables.declared.declared_table import declared_table
 from fedgen.plugins.tables.declared.schema_file import Declaration
 from fedgen.plugins.tables.declared.schema_match import AgreedRoles, match_settings, with_kept_owners, without_constants
+from fedgen.plugins.tables.inference.class_labels import with_agreed_classes
 from fedgen.plugins.tables.inference.cleaning import lost_owners, partition_columns, split_mask
 from fedgen.plugins.tables.inference.client_tables import append_test_tables, read_training_tables
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings
@@ -180,6 +182,9 @@ class DeclaredTable:
             self.test_files,
         )
         total = len(test)
+        labelled = np.arange(total)
+        if ReadingRules(settings.reading).follows_table_parquet_labels:
+            table, labelled = with_agreed_classes(table, roles.label, self.declaration.columns[roles.label].categories)
 
         if settings.reader.extra_checks:
             check_sentinels(table, self.declaration, settings.empty)
@@ -187,6 +192,7 @@ class DeclaredTable:
 
         # Encoding may drop rows, so a given test mask is narrowed to the rest, and a fraction is drawn only afterwards.
         rows = rows_of(table, self.declaration, roles, frozenset(settings.empty))
+        rows = replace(rows, file_rows=labelled[rows.file_rows])
         known = agreement.test if isinstance(agreement.test, float) else test[rows.file_rows]
         lost = tuple(lost_owners(table, rows.table, roles, column, settings))
         test = test_rows(known, rows.labels, rows.table, roles, column, settings)

@@ -24,6 +24,7 @@ from fedgen.plugins.tables.drafting.column_types import Cells, ColumnFacts, Keys
 from fedgen.plugins.tables.drafting.implications import SuggestedRule
 from fedgen.plugins.tables.drafting.relations import find_relations
 from fedgen.plugins.tables.formulas import Formula
+from fedgen.plugins.tables.inference.class_labels import with_agreed_classes
 from fedgen.plugins.tables.inference.column_roles import default_label, is_identifier
 from fedgen.plugins.tables.inference.missing_value_codes import find_sentinels
 from fedgen.plugins.tables.inference.reader_versions import CURRENT_READER
@@ -98,6 +99,7 @@ def draft_of(
     client = _column_named(client or ("client" if "client" in raw.columns else None), raw, path)
     if label is not None and label == client:
         raise SettingError(f"column {label!r} cannot have both the labels and the owners; name another one")
+    raw, _ = with_agreed_classes(raw, label or [*raw.columns][-1], agreed=None)
 
     # 1. Parse the distinct cells of each column. The columns of the owner and of the split get no declaration.
     cells = {name: Cells.of(column, MISSING) for name, column in raw.columns.items()}

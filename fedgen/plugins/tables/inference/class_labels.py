@@ -2,33 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
-from fedgen.data.class_labels import MISSING_LABEL, join_classes, warn_of_missing_labels
+from fedgen.basics.arrays import Array
+from fedgen.data.class_labels import MISSING_LABEL, as_agreed, check_labelled, join_classes, warn_of_missing_labels
 from fedgen.files.parquet import class_names_in
 from fedgen.files.table import CellTable
 
+MISSING = str(MISSING_LABEL)
 
-def with_declared_classes(table: CellTable, label: str, name: str) -> tuple[CellTable, dict[str, str]]:
+
+class FileLabels(NamedTuple):
+    """The label cells of one file, and the class names that it declares, if any."""
+
+    path: Path
+    cells: Sequence[str]
+    names: Sequence[str]
+
+
+def with_declared_classes(table: CellTable, label: str) -> tuple[CellTable, dict[str, str]]:
     """Give each class one number in all files, and mark the missing labels. Also return the name of each number."""
-    if table.separator:  # a text file
+    files = _labels_by_file(table, label)
+    if not files:
         return table, {}
-    rows = zip(table.places, table.columns[label], strict=True)
-    parts = [
-        ([cell for _, cell in of_file], class_names_in(path, label))
-        for path, of_file in groupby(rows, lambda row: row[0][0])
+    cells, names = join_classes([(file.cells, file.names) for file in files])
+    table = _with_labels(table, label, cells, files)
+    return replace(table, no_answers={**table.no_answers, label: {MISSING}}), names
+
+
+def with_agreed_classes(table: CellTable, label: str, agreed: Collection[str] | None) -> tuple[CellTable, Array]:
+    """Name the classes if a schema has `agreed` on these names, or if there is none yet.
+
+    Return the table without the rows whose label is missing, and the positions of the others.
+    """
+    files = _labels_by_file(table, label)
+    if not files or MISSING in (agreed or ()):
+        return table, np.arange(len(table.places))
+    cells = [
+        cell for file in files for cell in as_agreed(file.cells, file.names, file.names if agreed is None else agreed)
     ]
-    if not any(names for _, names in parts):
-        return table, {}
-    cells, names = join_classes(parts)
-    missing = str(MISSING_LABEL)
-    table = replace(
-        table,
-        columns={**table.columns, label: cells},
-        no_answers={**table.no_answers, label: {missing}},
-        warnings=(*warn_of_missing_labels(name, np.array(cells) != missing), *table.warnings),
-    )
-    return table, names
+    rows = np.flatnonzero(np.array(cells) != MISSING)
+    return _with_labels(table, label, cells, files).select(rows.tolist()), rows
+
+
+def _labels_by_file(table: CellTable, label: str) -> list[FileLabels]:
+    """Return the labels of all files, or of none unless one has a `ClassLabel`."""
+    files, start = [], 0
+    for path, places in groupby(table.places, itemgetter(0)):
+        end = start + sum(1 for _ in places)
+        files.append(FileLabels(path, table.columns[label][start:end], class_names_in(path, label)))
+        start = end
+    return files if any(file.names for file in files) else []
+
+
+def _with_labels(table: CellTable, label: str, cells: Sequence[str], files: Sequence[FileLabels]) -> CellTable:
+    """Replace the labels, and warn of the missing ones. Raises SettingError if a file has no others."""
+    remarks = [*table.remarks]
+    for file in files:
+        is_labelled = np.array(file.cells) != MISSING
+        check_labelled(str(file.path), is_labelled)
+        remarks += warn_of_missing_labels(str(file.path), is_labelled)
+    return replace(table, columns={**table.columns, label: cells}, remarks=tuple(remarks))
