@@ -38,7 +38,7 @@ def starting_from(weights: str | None) -> AbstractContextManager[object]:
 
 def earlier_input_reader() -> InputReader | None:
     """Return how the samples were encoded for the weights of `starting_from`; None if that is not recorded."""
-    preparation = _read_preparation(_WEIGHTS.get())
+    preparation = earlier_preparation(_WEIGHTS.get())
     return None if preparation is None else preparation.intake
 
 
@@ -74,7 +74,7 @@ class WeightsScaling:
         except (OSError, SafetensorError):  # loading the weights explains it
             return cls()
         if text is None:
-            if preparation := _read_preparation(weights):
+            if preparation := earlier_preparation(weights):
                 return cls.of(preparation)
             return cls(outer=Scalings(targets=units))
         try:
@@ -141,7 +141,7 @@ def fits(scaling: Scaling, shape: tuple[int, ...]) -> bool:
     return sizes.numel() == scaling.mean.numel() and all(a in (1, b) for a, b in zip(sizes, shape, strict=False))
 
 
-def _read_preparation(weights: str | None) -> Preparation | None:
+def earlier_preparation(weights: str | None) -> Preparation | None:
     if weights is None:
         return None
     folder = weights_file(weights).parent

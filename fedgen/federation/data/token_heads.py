@@ -7,10 +7,12 @@ from dataclasses import replace
 
 import torch
 
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED, GivenLabels
 from fedgen.contracts.text_model import TextModel
 from fedgen.data.language.token_intake import TokenInputReader
+from fedgen.data.start_run import earlier_preparation
 from fedgen.errors import SettingError
 from fedgen.settings.sections import ModelSection
 
@@ -59,7 +61,19 @@ def with_token_head(
             f"model.name {section.name!r} is an encoder, and would only copy labels that equal its input_ids; mask the "
             'tokens that it is to predict, or choose a causal language model, such as "distilbert/distilgpt2"'
         )
+    if _has_language_head(section.weights):
+        warning = Topic.HEAD.warning(
+            f"model.weights = {section.weights!r} has the head of a language model, which stays; to get a head for the "
+            "tags, export that run, and name the export as model.name"
+        )
+        return replace(dataset, text_form=replace(dataset.text_form, task=None), remarks=(*dataset.remarks, warning))
     return _with_tags(section, dataset, model, ignored_label, keeps_head=False)
+
+
+def _has_language_head(weights: str | None) -> bool:
+    """Return whether the weights are those of an encoder that was trained on tokens without a head for tags."""
+    earlier = earlier_preparation(weights)
+    return earlier is not None and earlier.targets.kind == "tokens" and earlier.targets.text_form.task is None
 
 
 def _with_tags(

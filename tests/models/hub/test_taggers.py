@@ -110,6 +110,14 @@ def test_masked_inputs_train_a_masked_language_model(as_object, models, tmp_path
     assert "perplexity" in result.metrics
 
 
+def test_weights_with_the_head_of_a_language_model_keep_it_with_a_warning(models, tmp_path):
+    name = str(models / "masked")
+    earlier = run(one_step(tagged(8), {"name": name, "keep_head": "saved"}), tmp_path / "earlier")  # as 0.10 trained it
+    result = run(one_step(tagged(8), {"name": name, "weights": str(earlier.folder)}), tmp_path / "run")
+    assert result.initial_metrics["loss"] == pytest.approx(earlier.metrics["loss"])
+    assert any("head of a language model" in str(warning) for warning in result.warnings)
+
+
 @pytest.fixture(scope="module")
 def trained(models, tmp_path_factory):
     """An encoder by name with LoRA. Only the tags of the words have names."""
