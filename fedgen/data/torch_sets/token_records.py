@@ -11,7 +11,7 @@ They become the samples that the data sets `tokenised` and `chat` make, padded o
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, compress
 from typing import Any, NamedTuple
@@ -54,6 +54,9 @@ SELECTIONS = ("completion_mask", "assistant_masks")
 """Columns that are 1 for the tokens that are scored, as TRL and chat templates make them."""
 
 ANSWER_MASK = "decoder_attention_mask"
+
+EXAMPLES = 200
+"""The number of records from which the meaning of their labels is recognised."""
 
 RECIPE = f'{COMPUTE_LOSS_ADVICE}, as "Other tasks" in docs/howto/pretrained.md shows'
 
@@ -107,16 +110,23 @@ def choose_task(record: Mapping[str, Any], model: TextModel, loss_types: Collect
         return model.token_task if model.has_token_head else "texts"
     if column is None or tuple(loss_types) == ("tokens",):
         return model.token_task
-    labels = np.asarray(to_host(record[column]))
-    is_aligned = labels.size == np.size(to_host(record[IDS])) or model.token_task == "answers"
+    labels, tokens = (np.asarray(to_host(record[key])) for key in (column, IDS))
+    is_aligned = labels.size == tokens.size or model.token_task == "answers"
     takes_only_rows = "tokens" not in loss_types and not {"labels", "numbers"}.isdisjoint(loss_types)
     are_tokens = labels.ndim > 0 and labels.dtype.kind in "iu" and is_aligned and not takes_only_rows
     return model.token_task if are_tokens else "texts"
 
 
-def convert_records(name: str, splits: Splits, model: TextModel, use: RecordUse) -> ConvertedRecords:
-    """Read all records. Raises SettingError for those that the model's task cannot use."""
+def convert_records(
+    name: str, splits: Splits, model: TextModel, use: RecordUse, keep_labelled: Callable[[Splits], Splits]
+) -> ConvertedRecords:
+    """Read all records. Raises SettingError for those that the model's task cannot use.
+
+    `keep_labelled` leaves out the records whose `ClassLabel` is missing.
+    """
     splits = with_indexed_sets(name, splits)
+    follows_classes = _learns_declared_classes(read_examples(splits.train, EXAMPLES), model, use)
+    splits = keep_labelled(splits) if follows_classes else splits
     roles = {"train": splits.train, "validation": splits.validation, "test": splits.test}
     generators = RandomStates.joined(RandomStates(each) for split in roles.values() for each in split.sets)
     before = generators.state()
@@ -136,10 +146,15 @@ def convert_records(name: str, splits: Splits, model: TextModel, use: RecordUse)
     if generators.state() != before:
         remarks += (f"data.dataset {name!r} is read only once, so its random transforms are drawn once per sample",)
 
-    # A record without a scored token adds nothing to a loss, and has no loss of its own.
-    is_kept = np.array([converter.task == "texts" or (labels != IGNORED).any() for labels in y])
     splits = replace(splits, remarks=(*splits.remarks, *remarks))
     tags = declared_tags(name, splits, converter.column, records, y) if converter.task == "tags" else ()
+    if not follows_classes:  # plain lists declare none
+        lists: dict[str, Any] = {role: replace(split, sets=tuple(by_role[role])) for role, split in roles.items()}
+        splits = replace(splits, **lists)
+
+    # A record without a scored label adds nothing to a loss, and has no loss of its own.
+    has_scores = converter.task == "texts" and "classes" not in use.loss_types
+    is_kept = np.array([has_scores or (labels != IGNORED).any() for labels in y])
     is_test = np.arange(len(y)) >= len(y) - splits.test.size
     owners = [record.get("client") for record in records]
     pools = [
@@ -149,6 +164,15 @@ def convert_records(name: str, splits: Splits, model: TextModel, use: RecordUse)
     if not is_kept.all():
         splits = _with_records(name, splits, is_kept)
     return ConvertedRecords(splits, pools, model, converter.task, tags, converter.ignored_label)
+
+
+def _learns_declared_classes(examples: Sequence[Any], model: TextModel, use: RecordUse) -> bool:
+    """Return whether the targets are those of the column in which a data set declares classes, or a copy of them."""
+    first = examples[0]
+    column, declaring = label_column(first), next((key for key in TARGETS if key in first), None)
+    if choose_task(first, model, use.loss_types) != "texts":
+        return False
+    return column == declaring or all(np.array_equal(each[column], each[declaring]) for each in map(to_host, examples))
 
 
 def _read_all(name: str, data: Any) -> list[Any]:
@@ -166,16 +190,18 @@ def _with_records(name: str, splits: Splits, is_kept: Array) -> Splits:
         *masks, rest = np.split(rest, np.cumsum([*map(len, split.sets)], dtype=int))
         if split.sets and not (all if role == "train" else any)(mask.any() for mask in masks):
             raise SettingError(
-                f"data.dataset {name!r}: a data set of {role!r} has no token that is scored; check its labels and "
+                f"data.dataset {name!r}: a data set of {role!r} has no label that is scored; check its labels and "
                 "masks, and that truncation leaves a part of the answers"
             )
         kept[role] = Split(tuple(map(select_samples, split.sets, masks)), split.clients)
     warning = Topic.UNUSED_DATA.warning(
-        f"data.dataset {name!r}: {(~is_kept).sum():,} of {len(is_kept):,} records have no token that is scored, and "
+        f"data.dataset {name!r}: {(~is_kept).sum():,} of {len(is_kept):,} records have no label that is scored, and "
         "are left out; if truncation has cut off their answers, allow more tokens"
     )
     of_training = is_kept[: len(is_kept) - splits.test.size]
-    return replace(splits, **kept, remarks=(*splits.remarks, warning), is_labelled=of_training)
+    is_left = splits.is_labelled.copy() if len(splits.is_labelled) else np.ones_like(of_training)
+    is_left[np.flatnonzero(is_left)] = of_training
+    return replace(splits, **kept, remarks=(*splits.remarks, warning), is_labelled=is_left)
 
 
 @dataclass(frozen=True)
@@ -228,8 +254,9 @@ class _Converter:
             )
         if self.column is None and self.task != "next_tokens":
             raise SettingError(
-                f"data.dataset {self.name!r} has records without labels, from which only a causal model learns; add a "
-                f"column 'labels', or for a collator that masks tokens and for other tasks, {RECIPE}"
+                f"data.dataset {self.name!r} has records without labels, from which only a causal model learns (their "
+                f"columns are {', '.join(map(repr, self.records[0]))}); add a column 'labels', or for a collator that "
+                f"masks tokens and for other tasks, {RECIPE}"
             )
         return note_unused(f"data.dataset {self.name!r}", "columns", unused)
 
@@ -340,6 +367,7 @@ def _are_own_tokens(tokens: Array, labels: Array) -> bool:
 
 
 def _are_next_tokens(tokens: Array, labels: Array) -> bool:
-    """The last label that counts may be a token that the row has lost by the shift."""
-    places = np.flatnonzero(labels != IGNORED)[:-1]
+    """The last label may be a token that the row has lost by the shift, and padding without a mask may follow it."""
+    end = len(tokens) - count_trailing(tokens, tokens[-1]) if len(tokens) else 0
+    places = np.flatnonzero(labels[:end][:-1] != IGNORED)
     return bool((labels[places] == tokens[places + 1]).all())

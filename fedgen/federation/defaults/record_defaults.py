@@ -18,14 +18,11 @@ from fedgen.custom.device_transfer import to_host
 from fedgen.custom.objects import is_module, lookup
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.language.token_rows import is_token_record
-from fedgen.data.torch_sets.token_records import choose_task, label_column
+from fedgen.data.torch_sets.token_records import EXAMPLES, choose_task, label_column
 from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.data.text_model import describe_text_model
 from fedgen.settings.choice import LANGUAGE_METRICS
 from fedgen.settings.sections import ModelSection
-
-EXAMPLES = 200
-"""The number of records whose labels show whether they are only 0 and 1."""
 
 TOKEN_LOSS = "token_mean_cross_entropy"
 
@@ -42,8 +39,8 @@ def record_defaults(section: ModelSection, read_examples: Callable[[int], Sequen
     loss_types = declared_traits(registry.find("loss", section.loss_name)).target_types if has_loss else KINDS
     task = choose_task(first, model, loss_types)
     if task != "texts":
-        metrics = ("accuracy", "f1") if task == "tags" and not _is_masked(first, model) else LANGUAGE_METRICS
-        return {} if has_loss else {"loss": TOKEN_LOSS, "metrics": metrics}
+        has_tags = task == "tags" and not any(_is_masked(record, model) for record in read_examples(EXAMPLES))
+        return {} if has_loss else {"loss": TOKEN_LOSS, "metrics": ("accuracy", "f1") if has_tags else LANGUAGE_METRICS}
 
     column = label_column(first)
     if column is None or np.asarray(to_host(first[column])).dtype.kind not in "iuf":
@@ -57,11 +54,16 @@ def record_defaults(section: ModelSection, read_examples: Callable[[int], Sequen
 
 
 def _for_labels_of_texts(labels: Sequence[Array], model: TextModel) -> Table | None:
-    """Choose like transformers, except that floats of 0 and 1 are classes unless the head is made for a score."""
+    """Choose like transformers, with two exceptions.
+
+    Floats of 0 and 1 are classes unless the head is made for a score, and rows with values beyond 0 and 1 are scores.
+    """
     are_binary = all(np.isin(each, (0, 1)).all() for each in labels)
     are_floats = any(each.dtype.kind == "f" for each in labels)
     has_score_head = model.problem_type == "regression" or len(model.labels) == 1
     if are_floats and (has_score_head or not are_binary):
+        if not has_score_head and all(each.size > 1 and ((each >= 0) & (each <= 1)).all() for each in labels):
+            return {"loss": "torch.nn:BCEWithLogitsLoss", "metrics": ()}  # the built-in one takes only 0 and 1
         return {"loss": "mean_squared_error", "metrics": ("r_squared",)}
     if all(each.size == 1 for each in labels) or model.problem_type == "single_label_classification":
         return None

@@ -117,6 +117,7 @@ TEXT_TASKS = {
     "scores": (lambda row: row / 3, 1, "r_squared"),
     "scores of 0 and 1": (lambda row: float(row % 2), 1, "r_squared"),
     "several labels": (lambda row: (float(row % 2), 1.0, float(row > 3)), 3, "label_f1"),
+    "soft labels": (lambda row: (row / 8, 0.9, 0.0), 3, "loss"),
 }
 
 
@@ -162,6 +163,58 @@ def test_other_labels_stay_in_place_only_under_a_written_loss(models):
     assert [y[y != -100].tolist() for y in dataset.y] == [each["labels"] for each in records]
 
 
+def test_tensors_have_the_task_of_lists(models):
+    def as_tensors(records):
+        return datasets.Dataset.from_list(records).with_format("torch")
+
+    assert one_step(as_tensors(tagged(8)), str(models / "masked")).model.metrics == ("accuracy", "f1")
+    model = {"name": str(models / "gpt"), "loss": torch.nn.CrossEntropyLoss()}
+    dataset = load_data(one_step(as_tensors(padded(plain_texts())), model))
+    assert [y[y != -100].tolist() for y in dataset.y] == [each["input_ids"][1:] for each in plain_texts()]
+
+
+def test_the_last_token_before_unmasked_padding_may_have_any_label(models):
+    records = padded(CAUSAL_FORMS["shifted and cut"](plain_texts()), label=0)
+    assert load_data(one_step(records, causal(models))).y.tolist() == [each["labels"] for each in records]
+
+
+def test_one_other_label_within_each_text_is_no_next_token(models):
+    records = [{**each, "labels": [5, *[-100] * (len(each["labels"]) - 1)]} for each in plain_texts()]
+    with pytest.raises(SettingError, match="token_cross_entropy"):
+        load_data(one_step(records, causal(models)))
+
+
+def with_class_label(records, labels):
+    rows = [{**record, "label": label} for record, label in zip(records, labels, strict=True)]
+    return datasets.Dataset.from_list(rows).cast_column("label", datasets.ClassLabel(names=["neg", "pos"]))
+
+
+def test_a_language_model_learns_from_texts_without_a_class(models):
+    records = with_class_label(without(plain_texts(), "labels"), [-1] * 8)
+    assert len(load_data(one_step(records, causal(models))).y) == 8
+
+
+def test_a_leftover_class_label_counts_only_if_the_labels_are_its_copy(models):
+    def read(labels):
+        records = [{**each, "labels": label} for each, label in zip(pairs(), labels, strict=True)]
+        dataset = load_data(one_step(with_class_label(records, [-1, 1, *[0, 1] * 3]), str(models / "masked")))
+        return dataset.classes, len(dataset.y)
+
+    assert read([-1, 1, *[0, 1] * 3]) == (("neg", "pos"), 7)
+    assert read([1, 0] * 4) == (("0", "1"), 8)
+
+
+def test_the_ignored_label_of_a_text_is_no_class(models):
+    dataset = load_data(one_step(pairs(lambda row: row % 2 if row else -100), str(models / "masked")))
+    assert (dataset.classes, len(dataset.y)) == (("0", "1"), 7)
+
+
+def test_a_masked_language_model_is_recognised_beyond_its_first_record(models, monkeypatch):
+    monkeypatch.setattr(type(word_tokenizer()), "mask_token_id", 3, raising=False)
+    records = [{"input_ids": [2, 3 if row else 9, END], "labels": [-100, 9, -100]} for row in range(8)]
+    assert "perplexity" in one_step(records, str(models / "masked")).model.metrics
+
+
 def test_pairs_are_never_shifted(models):
     x = torch.randint(9, 20, (8, 6))
     dataset = load_data(
@@ -201,6 +254,11 @@ REFUSED = {
         ("'position_ids'", "training.compute_loss"),
     ),
     "no labels for an encoder": ("masked", without(tagged(8), "labels"), ("without labels", "training.compute_loss")),
+    "spans for an encoder": (
+        "masked",
+        [{**each, "start_positions": 1} for each in without(tagged(8), "labels")],
+        ("'start_positions'", "training.compute_loss"),
+    ),
     "copies for an encoder": ("masked", plain_texts(), ("encoder", "copy")),
     "tags of words": (
         "masked",
