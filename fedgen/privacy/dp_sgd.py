@@ -136,10 +136,10 @@ class PrivateSteps:
         losses = rows.new_zeros(len(rows))
         with isolated_rng():
             for client, count in enumerate(mask.sum(1).tolist()):
-                compute = of_one_sample(model, optimizer_step.objective, rows[client])
                 for sample in range(count):
                     seed_rng(int(seeds[client, sample]))
-                    gradient, loss = compute(*(value[client, sample, None] for value in batch))
+                    inputs = (value[client, sample, None] for value in batch)
+                    gradient, loss = of_one_sample(model, optimizer_step.objective, rows[client], *inputs)
                     gradient.nan_to_num_(0.0, 0.0, 0.0)
                     gradients[client] += gradient.mul_(clipping_factors(gradient, self.clip))
                     losses[client] += loss
@@ -198,19 +198,16 @@ def of_samples(model: Model, objective: TrainingObjective) -> Callable[..., tupl
     return compute
 
 
-def of_one_sample(model: Model, objective: TrainingObjective, row: Tensor) -> Callable[..., tuple[Tensor, Tensor]]:
-    """Return (x[1, ...], y[1], drawn[1, ...]) -> (gradient[p], loss) for the model row[d]."""
-    tensors = model.layout.view(row)
+@torch.enable_grad()
+def of_one_sample(
+    model: Model, objective: TrainingObjective, row: Tensor, x: Tensor, y: Tensor, drawn: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return the gradient[p] and the loss of the model row[d] for x[1, ...], y[1] and drawn[1, ...]."""
+    tensors = model.layout.view(row.clone())  # what a module writes to its weights would be neither clipped nor noisy
     trained = {name: tensors[name].detach().requires_grad_() for name in objective.trained(model.layout)}
-    call = partial(model.forward, tensors | trained)
-
-    @torch.enable_grad()
-    def compute(x: Tensor, y: Tensor, drawn: Tensor) -> tuple[Tensor, Tensor]:
-        loss = objective.losses(call, x, model.copy_if_needed(y), drawn).sum()
-        parts = torch.autograd.grad(loss, [*trained.values()], materialize_grads=True)
-        return torch.cat([part.to_dense().flatten() for part in parts]), loss.detach()
-
-    return compute
+    loss = objective.losses(partial(model.forward, tensors | trained), x, model.copy_if_needed(y), drawn).sum()
+    parts = torch.autograd.grad(loss, [*trained.values()], materialize_grads=True)
+    return torch.cat([part.to_dense().flatten() for part in parts]), loss.detach()
 
 
 class _Randomness:

@@ -46,15 +46,51 @@ class Counting(Branching):
         return super().forward(x)
 
 
+class Bounded(nn.Module):
+    """Shortens the embeddings that a sample looks up, which shows the values that it has."""
+
+    def __init__(self, max_norm=0.1):
+        super().__init__()
+        self.embedding, self.head = nn.Embedding(17, 2, max_norm=max_norm), nn.Linear(128, 10)
+
+    def forward(self, x):
+        return self.head(self.embedding((16 * x).long().clamp(0, 16)).flatten(1))
+
+
+class Remembering(Branching):
+    """Writes samples into its weights, from the start or only once training has gone far."""
+
+    def __init__(self, above=-1.0):
+        super().__init__()
+        self.above = above
+
+    def forward(self, x):
+        if self.bias[0] > self.above:
+            self.weight.data[0] += x[0].flatten()
+        return super().forward(x)
+
+
+class Routing(nn.Linear):
+    """Only some samples get the first dropout, as in a mixture of experts."""
+
+    def __init__(self):
+        super().__init__(64, 10)
+        self.dropout = nn.Dropout(0.5)
+
+    def forward(self, x):
+        rows = [self.dropout(row) if row[0] < 1 else row for row in x.flatten(1)]
+        return super().forward(self.dropout(torch.stack(rows)))
+
+
 def with_dropout(*layers):
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), *layers, nn.Dropout(0.5), nn.Linear(16, 10))
 
 
-def clipped_mean(federation, repeatable=True):
+def clipped_mean(federation, repeatable=True, start=None):
     """Return the gradient of one step on all samples of client 0, without noise."""
     count, trainer = int(federation.counts[0]), federation.learner.trainer
     steps = replace(trainer.noisy, batch_size=count, rate=1.0, clip=CLIP, multiplier=0.0, repeatable=repeatable)
-    start = federation.method.initial_state(0)["model"]
+    start = federation.method.initial_state(0)["model"] if start is None else start
     rows = replace(trainer, noisy=steps, steps=1).train(federation.block(torch.tensor([0]), start, {}, 0)).rows
     return (start - rows[0]) / trainer.optimizer.lr
 
@@ -113,6 +149,9 @@ REFUSED = {
     "a batch's mean": ({"name": Centring}, "rest of its batch"),
     "a batch's mean with dropout": ({"name": Centring, "dropout": 0.5}, "rest of its batch"),
     "a buffer": ({"name": Counting}, "'total'"),
+    "bounded embeddings": ({"name": Bounded}, "'embedding.weight' without a gradient"),
+    "embeddings within their bound": ({"name": Bounded, "max_norm": 9.0}, "'embedding.weight' without a gradient"),
+    "a written weight": ({"name": Remembering}, "'weight' without a gradient"),
     "weighted classes": ({"name": with_dropout, "loss": nn.CrossEntropyLoss(torch.rand(10))}, "total weight"),
 }
 
@@ -122,6 +161,21 @@ def test_what_links_the_samples_stays_refused(case, tiny):
     model, reason = REFUSED[case]
     with pytest.raises(SettingError, match=f"each sample, .*{reason}"):
         Federation(tiny(model=model, privacy=PRIVATE))
+
+
+def test_a_late_write_to_the_weights_does_not_bypass_the_clipping(tiny):
+    federation = Federation(tiny(model={"name": Remembering, "above": 5.0}, privacy=PRIVATE))
+    start = federation.method.initial_state(0)["model"] + 10
+    assert clipped_mean(federation, start=start).norm() <= CLIP * 1.1
+
+
+def test_dropout_that_depends_on_the_sample_is_not_taken_for_mixing(tiny):
+    x = torch.ones(40, 64)
+    x[0] = 0.5
+    samples = TensorDataset(x, torch.arange(40) % 10)
+    data = {"train": samples, "test": samples, "clients": 1, "validation": 0.0}
+    experiment = tiny(data=data, model={"name": Routing}, federation={"cohort": 1}, privacy=PRIVATE)
+    assert Federation(experiment).engine == "sequential"
 
 
 def test_a_written_vmap_is_not_replaced(tiny):

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.federation.trials.model_checks import first_samples
-from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import trained_of
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.engines.choose import DIVIDES_BY_WEIGHT, shared_state, vmap_fails
 from fedgen.training.engines.stacking_trial import draws_randomly, training_losses
@@ -25,7 +26,7 @@ def per_sample_engine(setting: str, model: Model, dataset: Dataset, precision: s
         return "vmap"
     # The mean over a sample's tokens or pixels is a loss of its own. A weight of its class would cancel out.
     has_weighted_classes = getattr(model.loss, "weigh_batch", None) and y.dim() == 1
-    if reason := shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _mixes_samples(model, x, y)):
+    if reason := shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _find_leak(model, x, y)):
         raise SettingError(
             f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
             "another one, or normalise with GroupNorm or LayerNorm"
@@ -35,21 +36,17 @@ def per_sample_engine(setting: str, model: Model, dataset: Dataset, precision: s
     return "sequential"
 
 
-def _mixes_samples(model: Model, x: Tensor, y: Tensor) -> str:
-    """Describe how the loss of a sample depends on the others of its batch, or return ""."""
+def _find_leak(model: Model, x: Tensor, y: Tensor) -> str:
+    """Describe how a sample acts on the weights or on the rest of its batch, or return ""."""
     if model.smallest_batch > 1:
         return "it fails on a batch of one sample"
-    if not model.can_be_tried or len(x) < 2:
+    if not model.can_be_tried:
         return ""
     try:
-        # Batches of the same two samples have the same shapes, and so give the first one the same dropout.
-        pairs = [([0, 0, 0, -1], [0, -1, -1, -1])]
-        if not draws_randomly(model, x[:2], y[:2]):
-            pairs.append(([0], [*range(len(x))]))
-        for one, other in pairs:
-            loss, other_loss = (_first_loss(model, x[rows], y[rows]) for rows in (one, other))
-            if not torch.allclose(loss, other_loss, rtol=1e-4, atol=1e-5):
-                return "the loss of a sample depends on the rest of its batch"
+        if name := _written_weight(model, x[:2], y[:2]):
+            return f"training changes {name!r} without a gradient"
+        if len(x) > 1 and _mixes_samples(model, x, y):
+            return "the loss of a sample depends on the rest of its batch"
     except SettingError:
         raise
     except Exception:  # training reports a module that fails
@@ -57,8 +54,33 @@ def _mixes_samples(model: Model, x: Tensor, y: Tensor) -> str:
     return ""
 
 
-def _first_loss(model: Model, x: Tensor, y: Tensor) -> Tensor:
-    """Return the first sample's loss in each objective."""
+def _written_weight(model: Model, x: Tensor, y: Tensor) -> str:
+    """Name a trained weight that a forward pass changes, or return "". `max_norm` may do so only later."""
+    with model.trial_module() as module, isolated_rng():
+        norms = {name: weight.norm() for name, weight in trained_of(module).items()}
+        training_losses(model, module, x, y)
+        for name, weight in trained_of(module).items():
+            layer = module.get_submodule(name.rpartition(".")[0])
+            is_bounded = isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None
+            if is_bounded or weight.norm() != norms[name]:
+                return name
+    return ""
+
+
+def _mixes_samples(model: Model, x: Tensor, y: Tensor) -> bool:
+    """Compare the first sample's loss in batches that draw the same random numbers, and so give it the same dropout."""
+    pairs = [([0, 0, 0, -1], [0, -1, -1, -1])]
+    if not draws_randomly(model, x[:2], y[:2]):
+        pairs.append(([0], [*range(len(x))]))
+    for one, other in pairs:
+        (loss, state), (other_loss, other_state) = (_first_loss(model, x[rows], y[rows]) for rows in (one, other))
+        if state == other_state and not torch.allclose(loss, other_loss, rtol=1e-4, atol=1e-5):
+            return True
+    return False
+
+
+def _first_loss(model: Model, x: Tensor, y: Tensor) -> tuple[Tensor, bytes]:
+    """Return the first sample's loss in each objective, and the state of the generators after the pass."""
     with model.trial_module() as module, isolated_rng():
         seed_rng(model.seed)
-        return training_losses(model, module, x, y)[:: len(x)].nan_to_num()
+        return training_losses(model, module, x, y)[:: len(x)].nan_to_num(), generator_state(x.device)
