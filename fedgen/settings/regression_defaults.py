@@ -15,17 +15,17 @@ FOR_REGRESSION = "regression"
 
 
 def derives_rate(tables: Tables) -> bool:
-    """Return whether SGD may train a dense built-in model on scaled targets, under a squared or an unknown loss."""
+    """Return whether SGD may train a dense built-in model on scaled targets, under any loss but absolute error."""
     loss = loss_name(tables)
     is_dense = get(tables, "model.name", "mlp") in DENSE_MODELS
-    return is_dense and (is_squared_loss(loss) or not is_regression_loss(loss)) and _has_sgd_on_scaled_targets(tables)
+    is_absolute_error = is_regression_loss(loss) and not (is_squared_loss(loss) or has_threshold(loss))
+    return is_dense and not is_absolute_error and _has_sgd_on_scaled_targets(tables)
 
 
 def derives_schedule(tables: Tables) -> bool:
-    """Return whether SGD may train a built-in model on scaled targets, under a loss that is linear for large errors."""
-    loss = loss_name(tables)
+    """Return whether SGD may train a built-in model on scaled targets, under a loss with a threshold."""
     is_built_in = get(tables, "model.name", "mlp") in WITH_LOGITS
-    return is_built_in and is_regression_loss(loss) and not is_squared_loss(loss) and _has_sgd_on_scaled_targets(tables)
+    return is_built_in and has_threshold(loss_name(tables)) and _has_sgd_on_scaled_targets(tables)
 
 
 def _has_sgd_on_scaled_targets(tables: Tables) -> bool:
@@ -43,9 +43,9 @@ def with_regression_defaults(tables: Table) -> Table:
     model = tables.get("model", {})
     plain = {**tables, "model": {"name": model} if isinstance(model, str) else model}
     plain = {name: table.model_dump() if hasattr(table, "model_dump") else table for name, table in plain.items()}
-    has_rate = get(plain, "training.optimizer.lr", "auto") != "auto"
-    if derives_rate(plain) and not has_rate:
-        return {**tables, "training": {"auto_optimizer": FOR_REGRESSION, **training}}
-    if derives_schedule(plain) and "schedule" not in training and (has_threshold(loss_name(plain)) or not has_rate):
-        return {**tables, "training": {"auto_schedule": FOR_REGRESSION, **training}}
-    return tables
+    defaults = {}
+    if derives_rate(plain) and get(plain, "training.optimizer.lr", "auto") == "auto":
+        defaults["auto_optimizer"] = FOR_REGRESSION
+    if derives_schedule(plain) and "schedule" not in training:
+        defaults["auto_schedule"] = FOR_REGRESSION
+    return {**tables, "training": {**defaults, **training}} if defaults else tables

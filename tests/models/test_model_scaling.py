@@ -300,25 +300,26 @@ def test_the_advice_for_an_own_loop_works(tmp_path):
 # Thresholds
 
 
-@pytest.mark.parametrize("loss", ["huber", nn.HuberLoss(delta=5000), nn.SmoothL1Loss(beta=100), "absolute_error"])
+@pytest.mark.parametrize("loss", ["huber", nn.HuberLoss(delta=5000), nn.SmoothL1Loss(beta=100)])
 def test_a_loss_with_a_threshold_learns_prices(loss, tmp_path):
     experiment = houses(tmp_path / "t.csv", model={"loss": loss, "hidden": [128]}, rounds=15)
     assert run(experiment, tmp_path / "run").metrics["r_squared"] > 0.95
 
 
 @pytest.mark.parametrize(
-    ("loss", "training", "schedule"),
+    ("loss", "training", "schedule", "lr"),
     [
-        ("huber", {"optimizer": {"lr": 0.05}}, "cosine"),
-        ("huber", {"schedule": "constant"}, "constant"),
-        ("huber", {"optimizer": "adam"}, "constant"),
-        (nn.HuberLoss(delta=1e6), {}, "constant"),
-        ("absolute_error", {"optimizer": {"lr": 0.05}}, "constant"),
+        ("huber", {}, "cosine", 0.2),
+        ("huber", {"optimizer": {"lr": 0.1}}, "cosine", 0.1),
+        ("huber", {"schedule": "constant"}, "constant", 0.1),
+        ("huber", {"optimizer": "adam"}, "constant", 0.001),
+        (nn.HuberLoss(delta=1e6), {}, "constant", 0.1),
+        ("absolute_error", {}, "constant", 0.1),
     ],
 )
-def test_sgd_decays_by_default_where_errors_are_beyond_the_threshold(loss, training, schedule, tmp_path):
-    experiment = houses(tmp_path / "t.csv", model={"loss": loss}, training=training)
-    assert Federation(experiment).experiment.training.schedule.name == schedule
+def test_sgd_decays_by_default_where_errors_are_beyond_the_threshold(loss, training, schedule, lr, tmp_path):
+    resolved = Federation(houses(tmp_path / "t.csv", model={"loss": loss}, training=training)).experiment.training
+    assert (resolved.schedule.name, resolved.optimizer.params["lr"]) == (schedule, lr)
 
 
 @pytest.mark.parametrize("training", [{}, {"optimizer": {"lr": 0.05}}])

@@ -30,24 +30,26 @@ def with_regression_rate(experiment: Experiment, example_data: Dataset) -> Exper
     """Resolve `auto_optimizer` and `auto_schedule` of a regression. A value that is not the default was written."""
     training, targets = experiment.training, example_data.model_scaling.targets
     resolved: Table = {}
-    if training.auto_optimizer == FOR_REGRESSION:
-        resolved["auto_optimizer"] = None
-        is_open = training.optimizer.params.get("lr") in (Sgd.lr, "auto")
-        if targets and is_open and derives_rate(experiment.model_dump()):
-            resolved["optimizer"] = training.optimizer.model_dump() | {"lr": _stable_rate(experiment, example_data)}
     if training.auto_schedule == FOR_REGRESSION:
         resolved["auto_schedule"] = None
         is_open = training.schedule.name == "constant" and derives_schedule(experiment.model_dump())
         # Beyond the threshold, the gradient does not shrink with the error, so a constant rate never settles.
         if targets and is_open and _threshold(experiment) < targets.deviation.max():
             resolved["schedule"] = "cosine"
+    if training.auto_optimizer == FOR_REGRESSION:
+        resolved["auto_optimizer"] = None
+        is_open = training.optimizer.params.get("lr") in (Sgd.lr, "auto")
+        if targets and is_open and derives_rate(experiment.model_dump()):
+            if "schedule" in resolved:  # the cosine halves the mean rate
+                resolved["optimizer"] = training.optimizer.model_dump() | {"lr": 2 * Sgd.lr}
+            elif not has_threshold(experiment.model.loss_name):
+                lr = _stable_rate(experiment, example_data)
+                resolved["optimizer"] = training.optimizer.model_dump() | {"lr": lr}
     return with_values(experiment, training=resolved) if resolved else experiment
 
 
 def _threshold(experiment: Experiment) -> float:
     """Return the error from which the loss is linear."""
-    if not has_threshold(experiment.model.loss_name):
-        return 0.0
     options = getattr(find_measure("loss", experiment.model.loss), "options", {})
     return float(options.get("delta", options.get("beta", 1)))
 
