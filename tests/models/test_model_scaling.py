@@ -251,6 +251,20 @@ def test_the_statistics_of_the_targets_stay_unless_they_are_far_off(targets, kee
     assert run(later, tmp_path / "run").metrics["r_squared"] > 0.95
 
 
+@pytest.mark.parametrize("unit", [1, 1e-8])
+def test_compute_loss_continues_under_an_absolute_error_in_any_units(unit, tmp_path):
+    def absolute_error(model, batch):
+        return functional.l1_loss(model(batch[0]).flatten(), batch[1].flatten())
+
+    numbers = {"data": {"dataset": {"kind": "numbers"}}}
+    earlier = run(houses(tmp_path / "t.csv", PRICE * unit, rounds=1).replace(**numbers), tmp_path / "first")
+    model, training = {"weights": str(earlier.folder)}, {"compute_loss": absolute_error}
+    later = run(
+        houses(tmp_path / "t.csv", PRICE * unit, (), model, training=training).replace(**numbers), tmp_path / "a"
+    )
+    assert later.metrics["loss"] < 0.7 * later.initial_metrics["loss"]
+
+
 @dataclass(frozen=True, kw_only=True)
 class Ancient(BaseAttack):
     def poison(self, block, byzantine):
@@ -276,12 +290,16 @@ def test_an_attack_sees_and_changes_the_numbers_of_the_table(attack, tmp_path):
 
 @pytest.mark.parametrize("scales_itself", [False, True])
 def test_compute_loss_gets_scaled_inputs_once(scales_itself, tmp_path):
+    seen = []
+
     def cross_entropy(model, batch):
+        seen.append(are_rows_of_the_table(batch[0]))
         x = (batch[0] - X.mean(0)) / X.std(0) if scales_itself else batch[0]
         return functional.cross_entropy(model(x), batch[1])
 
     experiment = classes(tmp_path / "t.csv", training={"compute_loss": cross_entropy}, rounds=25)
     assert run(experiment, tmp_path / "run").metrics["loss"] < 0.3
+    assert all(seen)
 
 
 def test_the_advice_for_an_own_loop_works(tmp_path):

@@ -1,9 +1,9 @@
-"""Finds out whether `training.compute_loss` scales its inputs itself, so that the model must not do it again."""
+"""Trials of `training.compute_loss`, which find out how the model has to scale its inputs and its gradients."""
 
 from __future__ import annotations
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.scaling import Scaling
@@ -22,23 +22,41 @@ CHANGED = 3.0
 """The factor in a column's deviation from which it counts as scaled. Noise and mixup stay below it."""
 
 
-def scales_inputs_itself(experiment: Experiment, dataset: Dataset, scaling: Scaling) -> bool:
-    """Call the function on made-up samples with this scaling, and look at what the first linear layer gets."""
-    training = experiment.training
-    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
-    collate = load_function("data.collate", experiment.data.collate, "samples")
+def scales_inputs_itself(experiment: Experiment, dataset: Dataset, scaling: Scaling, is_private: bool) -> bool:
+    """Return whether the first linear layer gets other inputs than the function, so that they must not be scaled."""
     seen: list[Tensor] = []
-    with own_global_generators(), cuda_as_host(training.on_gpu), suppress_unless_bug():  # later trials explain errors
+    with own_global_generators(), suppress_unless_bug():  # later trials explain errors
         seed_global_generators(0)
-        x = scaling.restored(torch.rand(SAMPLES, *dataset.input_shape)).float()
+        if is_private:  # the answer must depend on no sample
+            x = scaling.restored(torch.rand(SAMPLES, *dataset.input_shape)).float()
+            y = dataset.y.new_zeros(SAMPLES, *dataset.y.shape[1:])
+        else:
+            rows = torch.arange(SAMPLES) * len(dataset.y) // SAMPLES
+            x, y = dataset.x[rows].float(), dataset.y[rows]
         network = registry.build("model", experiment.model.name, experiment.model.params)
         module = network.module(dataset.input_shape, dataset.targets.outputs)
         first = module.get_submodule(linear_layers(module)[0])
         first.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0].detach().clone()))
-        assert compute_loss is not None
-        task = CustomTask(compute_loss, collate, None, SAMPLES, training.batch_weight)
-        task(module, x, dataset.y.new_zeros(SAMPLES, *dataset.y.shape[1:]))
+        _compute_loss(experiment, module, x, y)
     if not seen or len(seen[0]) < SAMPLES:
         return False
-    ratios = seen[0].std(0) / x.std(0)
+    ratios = (seen[0].std(0) / x.std(0))[(x != x[0]).any(0)]
     return bool(((ratios > CHANGED) | ((ratios > 0) & (ratios < 1 / CHANGED))).any())
+
+
+def loss_of_outputs(experiment: Experiment, dataset: Dataset, is_private: bool, outputs: Tensor, y: Tensor) -> Tensor:
+    """Return the function's loss for the targets y[b, ...], under a model that gives these outputs."""
+    x = torch.ones(len(y), *dataset.input_shape) if is_private else dataset.x[torch.zeros(len(y), dtype=torch.long)]
+    module = nn.Identity()
+    module.register_forward_hook(lambda *_: outputs)
+    return _compute_loss(experiment, module, x, y)
+
+
+def _compute_loss(experiment: Experiment, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    training = experiment.training
+    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
+    collate = load_function("data.collate", experiment.data.collate, "samples")
+    assert compute_loss is not None
+    with cuda_as_host(training.on_gpu):
+        loss: Tensor = CustomTask(compute_loss, collate, None, len(y), training.batch_weight)(module, x, y)["loss"]
+    return loss
