@@ -251,6 +251,15 @@ def test_the_statistics_of_the_targets_stay_unless_they_are_far_off(targets, kee
     assert run(later, tmp_path / "run").metrics["r_squared"] > 0.95
 
 
+def test_a_robust_fit_starts_as_itself_and_stays_stable_under_the_squares_of_its_outliers(tmp_path):
+    targets = np.where(np.arange(400) % 30, PRICE, 30 * PRICE)
+    robust = run(houses(tmp_path / "t.csv", targets, model={"loss": "huber", "hidden": [128]}), tmp_path / "robust")
+    later = houses(tmp_path / "t.csv", targets, model=SQUARES | {"hidden": [128], "weights": str(robust.folder)})
+    assert_same(run(later.replace(**STANDING), tmp_path / "start").model(), robust.model())
+    assert Federation(later).dataset.target_scaling.deviation.item() == pytest.approx(targets.std(), rel=0.2)
+    assert run(later, tmp_path / "run").metrics["r_squared"] > -0.2
+
+
 @pytest.mark.parametrize("unit", [1, 1e-8])
 def test_compute_loss_continues_under_an_absolute_error_in_any_units(unit, tmp_path):
     def absolute_error(model, batch):

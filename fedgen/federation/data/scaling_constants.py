@@ -13,7 +13,7 @@ from fedgen.contracts import Method
 from fedgen.contracts.dataset import FAR, Dataset
 from fedgen.federation.trials.own_scaling import scales_inputs_itself
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.label_kinds import has_threshold
+from fedgen.settings.label_kinds import has_threshold, is_squared_loss
 from fedgen.settings.predicates import has_privacy
 
 LARGE = 2.0
@@ -32,7 +32,9 @@ def input_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None:
     is_large = (scaling.mean.hypot(scaling.deviation)[numbers] > LARGE).any()
     if not (is_large or differs_in_size(dataset, scaling)):
         return None
-    return None if experiment.training.compute_loss and scales_inputs_itself(experiment, dataset, scaling) else scaling
+    if experiment.training.compute_loss and scales_inputs_itself(experiment, dataset, scaling, is_private(experiment)):
+        return None
+    return scaling
 
 
 def differs_in_size(dataset: Dataset, scaling: Scaling | None = None) -> bool:
@@ -59,7 +61,7 @@ def target_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None
 
 
 def is_far_off(experiment: Experiment, earlier: Scaling, dataset: Dataset) -> bool:
-    """Return whether the targets have another size than the earlier ones, with and without their outliers."""
+    """Return whether the targets have another size than the earlier ones. Outliers count only if squared."""
     if is_private(experiment):
         declared = _declared_range(dataset)
         return declared is not None and not declared[0] <= float(earlier.mean) <= declared[1]
@@ -69,7 +71,7 @@ def is_far_off(experiment: Experiment, earlier: Scaling, dataset: Dataset) -> bo
         return bool((((now.mean - earlier.mean).abs() > FAR * earlier.deviation) | (spread > FAR)).any())
 
     y = flat_targets(dataset)
-    return differs(Scaling.of(y)) and differs(Scaling.of_quartiles(y))
+    return differs(Scaling.of(y)) and (is_squared_loss(experiment.model.loss_name) or differs(Scaling.of_quartiles(y)))
 
 
 def _declared_range(dataset: Dataset) -> tuple[float, float] | None:

@@ -42,7 +42,9 @@ class Rescaling:
         if start.folded.inputs or (is_dense and (is_known or carried.inputs) and not has_norm):
             inputs = _between(start.outer.inputs, run.inputs, dataset.input_shape)
         if start.folded.targets and (run.targets or start.has_other_head(dataset)):
-            targets = start.folded.targets.inverse()  # the scaled weights stay, also under new statistics
+            # The function stays if the new statistics cover the earlier targets. Otherwise, the scaled weights do.
+            now, earlier = run.targets, start.folded.targets
+            targets = (now if now and _covers(now, earlier) else earlier).inverse()
         elif is_dense and (is_known or carried.targets) and not start.has_other_head(dataset):
             if run.targets is None:
                 targets = start.outer.targets
@@ -63,6 +65,13 @@ class Rescaling:
             fold_into(module, layers[0], Scalings(inputs=self.inputs))
         if self.targets and loaded and in_file[-1] in loaded:
             fold_into(module, in_file[-1], Scalings(targets=self.targets))
+
+
+def _covers(now: Scaling, earlier: Scaling) -> bool:
+    """Return whether the earlier targets lie within about one deviation of the present ones."""
+    if now.mean.shape != earlier.mean.shape:
+        return False
+    return bool((torch.maximum((earlier.mean - now.mean).abs(), earlier.deviation) <= now.deviation).all())
 
 
 def _between(earlier: Scaling | None, now: Scaling | None, shape: tuple[int, ...]) -> Scaling | None:
