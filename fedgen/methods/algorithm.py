@@ -1,4 +1,9 @@
-"""An algorithm in two plain functions: `training.fit` on the clients, and `training.server` after aggregation."""
+"""An algorithm in two plain functions: `training.fit` on the clients, and `training.server` after aggregation.
+
+Updates stay flat rows. What a client sends besides its row is encoded as bytes (`fedgen.custom.state_tree`), and
+travels as `Update.extras` to `Inbox.extras`. The server's state and message are byte tensors of its state, so
+checkpoints, buffered model versions and both transports need no special case.
+"""
 
 from __future__ import annotations
 
