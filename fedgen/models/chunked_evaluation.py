@@ -46,15 +46,23 @@ def evaluation_batch_size(x: Tensor, on_gpu: bool, tokens: int = TOKENS) -> int:
     return max(IMAGES_LEAST, (PIXELS_ON_GPU if on_gpu else PIXELS) // max(1, x[:1].numel()))
 
 
-def samples_at_once(forward: Forward, x: Tensor, changes_itself: bool = False, tokens: int = TOKENS) -> int:
-    """Return the part size for x[s, ...]: all, except for texts and batch-independent images of a stateless module."""
+def choose_part_size(forward: Forward, x: Tensor, changes_itself: bool = False, tokens: int = TOKENS) -> int:
+    """Return how many of the samples x[s, ...] to evaluate at once. For many images, this tries the module twice.
+
+    Texts are always divided. Images are divided only if that changes no output, and other samples never.
+    """
     size = evaluation_batch_size(x, x.device != HOST, tokens)
     if _is_text(x):
         return size
-    if x.dim() < 4 or changes_itself or len(x) <= 2 * size:
-        return len(x)
-    beside_second, beside_last = (forward(torch.cat([x[:1], other]))[0] for other in (x[1:2], x[-1:]))
-    return size if torch.equal(beside_second, beside_last) else len(x)
+    are_many_images = x.dim() >= 4 and len(x) > 2 * size
+    return size if are_many_images and not changes_itself and _ignores_rest_of_batch(forward, x) else len(x)
+
+
+def _ignores_rest_of_batch(forward: Forward, x: Tensor) -> bool:
+    """Return whether the first sample has the same output beside the second sample as beside the last one."""
+    beside_second = forward(torch.cat([x[:1], x[1:2]]))[0]
+    beside_last = forward(torch.cat([x[:1], x[-1:]]))[0]
+    return torch.equal(beside_second, beside_last)
 
 
 def measured_in_parts(

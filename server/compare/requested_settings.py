@@ -1,4 +1,7 @@
-"""Recovers the settings that the rule "auto" has replaced, so that tables show them as they were written."""
+"""Recovers settings as the user wrote them, so that tables do not tell runs apart by what fedgen has derived.
+
+In resolved.toml, the rule "auto" has become the rule `EXPANDED_AUTO` with further wrappers and a number for f.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,11 @@ from fedgen.settings.choice import name_of
 
 RULE, BOUND = "aggregation.rule", "aggregation.f"
 INTERVAL, RATE = "federation.evaluate_every", "training.optimizer.lr"
+
+EXPANDED_AUTO = "voices"
+
+WRAPPERS = ("aggregation.wrappers", "training.wrappers")
+"""The lists to which "auto" appends its own wrappers, after those of the user."""
 
 
 def automatic_settings(run: StoredRun) -> frozenset[str]:
@@ -43,7 +51,7 @@ def _read_written(run: StoredRun) -> Table:
 
 def _written_with_auto_rule(run: StoredRun) -> Table:
     """Return the experiment as it was written if its rule is "auto", and otherwise {}."""
-    if get(run.config, f"{RULE}.name") != "voices":
+    if get(run.config, f"{RULE}.name") != EXPANDED_AUTO:
         return {}
     written = _read_written(run)
     return written if name_of(get(written, RULE)) == "auto" else {}
@@ -54,11 +62,17 @@ def requested_settings(run: StoredRun) -> dict[str, object]:
     written = _written_with_auto_rule(run)
     if not written:
         return {}
-    recorded_version = re.match(r"version (\d+)", run.auto_rule)
-    version = int(recorded_version[1]) if recorded_version else get(written, f"{RULE}.version")
-    settings: dict[str, object] = {RULE: {"name": "auto", "version": version, "far": get(run.config, f"{RULE}.far")}}
+    rule = {"name": "auto", "version": _version_of_auto(run, written), "far": get(run.config, f"{RULE}.far")}
+    settings: dict[str, object] = {RULE: rule}
     if BOUND not in automatic_settings(run):
         settings[BOUND] = get(written, BOUND, 0)
-    for key in ("aggregation.wrappers", "training.wrappers"):  # "auto" appends its own
-        settings[key] = get(run.config, key, [])[: len(get(written, key, []))]
+    for key in WRAPPERS:
+        written_count = len(get(written, key, []))
+        settings[key] = get(run.config, key, [])[:written_count]
     return settings
+
+
+def _version_of_auto(run: StoredRun, written: Table) -> object:
+    """Read it from the run's description of the rule, "version 3: ...". Runs without one may have it as a setting."""
+    described = re.match(r"version (\d+)", run.auto_rule)
+    return int(described[1]) if described else get(written, f"{RULE}.version")

@@ -28,7 +28,7 @@ from fedgen.server.exports.private_card import public_origin
 from fedgen.server.exports.rare_categories import warn_of_rare_categories
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
-from fedgen.server.run.resuming.training_code import without_training_code
+from fedgen.server.run.resuming.training_code import deferring_training_code
 from fedgen.server.run.trained.given_modules import with_given_modules
 from fedgen.server.run.trained.trained_model import trains_generator
 from fedgen.server.run.trained.without_gpu import also_without_gpu
@@ -200,7 +200,7 @@ def export(
             folder does not reproduce the run's outputs.
     """
     client = to_python(client)
-    with without_training_code(Path(run), client):
+    with deferring_training_code(Path(run), client):
         return _export(Path(run), local_path(out), best, client, adapter, with_keys)
 
 

@@ -17,7 +17,7 @@ from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.base.flat_model import FlatModel, PerSample
 from fedgen.models.changing_buffers import BATCH_COUNTER
-from fedgen.models.chunked_evaluation import measured_by_length, measured_in_parts, samples_at_once, tokens_at_once
+from fedgen.models.chunked_evaluation import choose_part_size, measured_by_length, measured_in_parts, tokens_at_once
 from fedgen.models.functional import (
     Applied,
     outputs_of_many,
@@ -150,7 +150,7 @@ class EvaluatedModel(FlatModel):
             if self.changes_only_weights:
                 measure = partial(self._measure, self.module, forward, x, y)
             else:  # the passes that choose the size of the parts must not change the tensors that are scored
-                at_once = samples_at_once(partial(self.forward, tensors), x, tokens=tokens_at_once(self.module, y))
+                at_once = choose_part_size(partial(self.forward, tensors), x, tokens=tokens_at_once(self.module, y))
                 measure = partial(self._measure_in_parts, self.module, forward, x, y, at_once)
             yield self._call_with(tensors, measure)
 
@@ -165,7 +165,7 @@ class EvaluatedModel(FlatModel):
             return cast(Tensors, functional_call(Applied(self.module, function), named))
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
-        at_once = samples_at_once(forward, x, bool(self.changing_attribute), tokens_at_once(module, y))
+        at_once = choose_part_size(forward, x, bool(self.changing_attribute), tokens_at_once(module, y))
         return self._measure_in_parts(module, forward, x, y, at_once)
 
     def _measure_in_parts(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor, at_once: int) -> Tensors:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from math import floor, nan
+from math import floor, isnan, nan
 from pathlib import Path
 from typing import TypeAlias
 
@@ -28,6 +28,9 @@ Values: TypeAlias = NDArray[np.floating]
 
 OTHER = "other"
 """The category for undeclared values."""
+
+STEP_TOLERANCE = 1e-6
+"""The share of a declared step by which a number may miss its grid."""
 
 
 @dataclass(frozen=True)
@@ -99,7 +102,7 @@ class CodedColumn:
             usual=column.usual,
             step=column.step,
             near=column.near,
-            filling=None if self.fill == self.fill else to_fill(column.missing),
+            filling=to_fill(column.missing) if isnan(self.fill) else None,
         )
 
 
@@ -108,8 +111,10 @@ def fill_of(column: DeclaredColumn) -> float:
 
     Marked values get the middle of a declared range, so that nothing is inferred from the data.
     """
-    if column.fill is not None or column.low is None or column.high is None or column.missing != "mark":
-        return nan if column.fill is None else column.fill
+    if column.fill is not None:
+        return column.fill
+    if column.missing != "mark" or column.low is None or column.high is None:
+        return nan
     middle = (column.low + column.high) / 2
     return float(round(middle)) if column.type == "whole number" else middle
 
@@ -162,11 +167,11 @@ def code_column(table: CellTable, column: DeclaredColumn, empty: Collection[str]
     return CodedColumn(column, values, undeclared_remark(column, cells, undeclared))
 
 
-def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], beyond: Collection[str]) -> str:
-    """Describe what became of the undeclared values `beyond`, with a remedy if they fill most of the column."""
-    if not beyond:
+def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], undeclared: Collection[str]) -> str:
+    """Describe what became of the `undeclared` values, with a remedy if they fill most of the column."""
+    if not undeclared:
         return ""
-    rows = Counter(cell for cell in cells if cell in beyond)
+    rows = Counter(cell for cell in cells if cell in undeclared)
     if column.rare_share is not None:
         return f"column {column.name!r}: {rows.total():,} of {len(cells):,} cells are unknown, and became {OTHER!r}"
     became = "the nearest number in its range" if column.outside == "clip" else f"the category {OTHER!r}"
@@ -222,7 +227,7 @@ def _step_if_off_grid(column: DeclaredColumn, value: float) -> str:
         return ""
     steps = (value - (column.low or 0.0)) / column.step
     if column.kind == "number":
-        return f"{column.step:.15g} from {column.low or 0:.15g}" if abs(steps - round(steps)) > 1e-6 else ""
+        return f"{column.step:.15g} from {column.low or 0:.15g}" if abs(steps - round(steps)) > STEP_TOLERANCE else ""
     minutes = round(column.step * MINUTES[column.unit])
     seconds_off = 60 * minutes * abs(steps - round(steps))
     return f"{minutes} minutes from {column.range[0] if column.range else '0:00'}" if seconds_off > 0.5 else ""
@@ -232,7 +237,7 @@ def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser
     integers_only = column.type == "whole number"
     what = {"number": "a number", "whole number": "a whole number"}.get(column.type, f"a {column.type}")
 
-    def meaning(cell: str) -> tuple[float | None, str]:
+    def parse(cell: str) -> tuple[float | None, str]:
         if cell.lower() in empty:
             return nan, ""
         if not number(cell):
@@ -242,15 +247,15 @@ def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser
             return None, 'declares whole numbers; correct it, or set type = "number"'
         if steps := _step_if_off_grid(column, value):
             return None, f"declares steps of {steps} on; correct it, or remove step"
-        if column.type == "date":
+        if column.type == "date":  # in years; the time of day is dropped, with a margin for rounding
             value = round(floor(value * YEAR + 1e-4) / YEAR, 9)
         if column.low is None or column.high is None or column.low <= value <= column.high:
             return value, ""
         bounds = " to ".join(each if isinstance(each, str) else f"{each:.15g}" for each in column.range)
-        nearest = min(max(value, column.low), column.high)
-        return nearest, f'declares {bounds}; correct it, widen the range, or set outside = "clip"'
+        clipped = min(max(value, column.low), column.high)
+        return clipped, f'declares {bounds}; correct it, widen the range, or set outside = "clip"'
 
-    return meaning
+    return parse
 
 
 def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
@@ -259,7 +264,7 @@ def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> CellPars
     missing_index = next((index for index, name in enumerate(column.categories) if name.lower() in empty), nan)
     other = next((index for index, name in enumerate(column.categories) if name.lower() == OTHER), None)
 
-    def meaning(cell: str) -> tuple[float | None, str]:
+    def parse(cell: str) -> tuple[float | None, str]:
         index = index_by_name.get(cell, index_by_spelling.get(reading(cell)))
         if index is not None:
             return index, ""
@@ -269,24 +274,23 @@ def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> CellPars
         hint = f" ({hint})" if hint.startswith("did") else ""
         return other, f'does not declare it{hint}; correct it, add it to its categories, or set outside = "other"'
 
-    return meaning
+    return parse
 
 
 def _yes_no_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
     no, yes = map(reading, column.categories)
 
-    def meaning(cell: str) -> tuple[float | None, str]:
+    def parse(cell: str) -> tuple[float | None, str]:
         if (read := reading(cell)) in (no, yes):
             return float(read == yes), ""
         if cell.lower() in empty:
             return nan, ""
         answer = parse_yes_no(cell)
-        return (
-            answer,
-            f"declares {column.categories[0]!r} or {column.categories[1]!r}; correct it" if answer is None else "",
-        )
+        if answer is None:
+            return None, f"declares {column.categories[0]!r} or {column.categories[1]!r}; correct it"
+        return answer, ""
 
-    return meaning
+    return parse
 
 
 def target_remarks(labels: Array) -> list[str]:
@@ -318,10 +322,10 @@ class FeatureRows:
     answers: DeclaredColumn
 
 
-def matrix(features: Sequence[CodedColumn], fine: bool) -> Array:
-    """Assemble x[s, d], in float64 if `fine` is set."""
+def matrix(features: Sequence[CodedColumn], in_float64: bool) -> Array:
+    """Assemble x[s, d], in float32 unless that would lose digits."""
     width = sum(column.width for column in features)
-    x = np.zeros((len(features[0].values), width), np.float64 if fine else np.float32)
+    x = np.zeros((len(features[0].values), width), np.float64 if in_float64 else np.float32)
     first = 0
     for column in features:
         column.write(x[:, first : first + column.width])

@@ -43,6 +43,14 @@ class Problem(NamedTuple):
     refuses: bool = False
 
 
+class _SampleIds(NamedTuple):
+    """A number for each sample, which equal samples share. The two sets are those of the new run."""
+
+    trained_earlier: Array
+    training_set: Array
+    test_set: Array
+
+
 _PROBLEMS: WeakKeyDictionary[Federation, list[Problem]] = WeakKeyDictionary()
 
 
@@ -106,10 +114,10 @@ class _Comparison:
 
     def _other_classes(self) -> Iterator[Problem]:
         """A last layer for another number of classes is not loaded, but one of the same size is."""
-        theirs = get(self.earlier.preparation, "targets.names") or self.earlier.record.get("classes") or ()
-        ours = self.federation.dataset.classes
-        if len(theirs) == len(ours) and self.federation.dataset.kind != "tokens":
-            changed = [(old, new) for old, new in zip(theirs, ours, strict=True) if old != new]
+        earlier_names = get(self.earlier.preparation, "targets.names") or self.earlier.record.get("classes") or ()
+        names = self.federation.dataset.classes
+        if len(earlier_names) == len(names) and self.federation.dataset.kind != "tokens":
+            changed = [(old, new) for old, new in zip(earlier_names, names, strict=True) if old != new]
             if changed:
                 old, new = zip(*changed, strict=True)
                 yield Problem(
@@ -122,8 +130,8 @@ class _Comparison:
     def _generated_range(self, data: EarlierData | None) -> Iterator[Problem]:
         pool, dataset = self.federation.synthetic, self.federation.dataset
         assert pool is not None
-        theirs = _range_of(data.dataset.x, data.dataset) if data else _range_of(pool.x, dataset)
-        yield from _other_range("it generates values", theirs, _range_of(dataset.x, dataset), "convert the data")
+        generated = _range_of(data.dataset.x, data.dataset) if data else _range_of(pool.x, dataset)
+        yield from _other_range("it generates values", generated, _range_of(dataset.x, dataset), "convert the data")
 
     def _input_range(self, data: EarlierData | None) -> Iterator[Problem]:
         dataset, preparation = self.federation.dataset, self.earlier.preparation
@@ -132,14 +140,14 @@ class _Comparison:
         rescaling = Rescaling.of(self.federation.experiment, dataset, self.federation.method_traits.gradients)
         is_converted = get(preparation, "model_scaling.inputs") or dataset.model_scaling.inputs or rescaling.inputs
         if data is not None and data.dataset.x.is_floating_point() and dataset.x.is_floating_point():
-            theirs, ours = (_range_of(each.x, each if is_converted else None) for each in (data.dataset, dataset))
-            yield from _other_range("it learned from inputs", theirs, ours, remedy)
+            earlier, now = (_range_of(each.x, each if is_converted else None) for each in (data.dataset, dataset))
+            yield from _other_range("it learned from inputs", earlier, now, remedy)
         elif preparation and not is_converted and (preparation["scaling"] is None) != (dataset.scaling is None):
             yield Problem(f"only one of the two runs standardises its inputs; {remedy}")
 
     def _other_norm(self) -> Iterator[Problem]:
-        ours = has_unit_norm(wrapper.model_dump() for wrapper in self.federation.experiment.training.wrappers)
-        if ours != has_unit_norm(get(self.earlier.tables, "training.wrappers", ())):
+        is_normalised = has_unit_norm(wrapper.model_dump() for wrapper in self.federation.experiment.training.wrappers)
+        if is_normalised != has_unit_norm(get(self.earlier.tables, "training.wrappers", ())):
             yield Problem("only one of the two runs normalises its inputs to unit length, as GGEUR's `normalise` does")
 
     # Held-out samples that an earlier run trained on.
@@ -150,27 +158,28 @@ class _Comparison:
             if data.dataset.name == federation.dataset.name:
                 yield _unchecked(who, "its samples have another shape")
             return
-        seen, own, test = self._identities(data)
+        ids = self._sample_ids(data)
         # A sample with a duplicate among those that this run trains on would be known without the earlier run too.
-        trained = own[torch.cat(federation.shards).numpy()]
-        if leaked := _count(test, seen, own):
-            # Tables with few distinct values share rows by chance, as the own training and test sets then do.
-            by_chance = np.isin(test, own).sum() * max(1, len(seen) / len(own))
+        trained_now = ids.training_set[torch.cat(federation.shards).numpy()]
+        if leaked := _count(ids.test_set, among=ids.trained_earlier, but_not=ids.training_set):
+            # Tables with few distinct values share rows by chance, as this run's training and test sets then do.
+            size_ratio = max(1, len(ids.trained_earlier) / len(ids.training_set))
+            by_chance = np.isin(ids.test_set, ids.training_set).sum() * size_ratio
             yield Problem(
-                f"{who} trained on {leaked:,} of this run's {len(test):,} test samples, so the test metrics are too "
-                "optimistic; train it on data without them, with the same test set as here (data.dataset.test)",
+                f"{who} trained on {leaked:,} of this run's {len(ids.test_set):,} test samples, so the test metrics "
+                "are too optimistic; train it on data without them, with the same test set as here (data.dataset.test)",
                 refuses and leaked > by_chance,
             )
         remedy = "set the same"
         if earlier.split_seed != federation.experiment.split_seed:
             remedy = f"set data.split_seed = {earlier.split_seed}, and the same"
-        for what, numbers, keys in (
+        for what, indices, keys in (
             ("validation", federation.validation_indices, "data.validation"),
             ("local test", torch.cat(federation.client_split.held_out_locally), "partition and data.client_test"),
         ):
-            if leaked := _count(own[numbers.numpy()], seen, trained):
+            if leaked := _count(ids.training_set[indices.numpy()], among=ids.trained_earlier, but_not=trained_now):
                 yield Problem(
-                    f"{who} trained on {leaked:,} of this run's {len(numbers):,} {what} samples, so the {what} "
+                    f"{who} trained on {leaked:,} of this run's {len(indices):,} {what} samples, so the {what} "
                     f"metrics are too optimistic; to keep its split, {remedy} {keys}"
                 )
 
@@ -188,17 +197,18 @@ class _Comparison:
             except SettingError as error:
                 yield _unchecked(who, error)
 
-    def _identities(self, data: EarlierData) -> tuple[Array, Array, Array]:
-        """Return a number for each sample that the earlier run trained on, and of this run's training and test set."""
-        dataset, trained = self.federation.dataset, data.trained.numpy()
+    def _sample_ids(self, data: EarlierData) -> _SampleIds:
+        """Identify samples by their positions if both runs have the same data, and otherwise by their hashes."""
+        dataset, earlier_indices = self.federation.dataset, data.trained.numpy()
         if data.raw is None:
-            samples = len(dataset.y)
-            return trained, np.arange(samples), samples + np.arange(len(dataset.test_y))
-        sets = data.raw.x, self._raw.x, self._raw.test_x
+            count = len(dataset.y)
+            return _SampleIds(earlier_indices, np.arange(count), count + np.arange(len(dataset.test_y)))
+        sets = [data.raw.x, self._raw.x, self._raw.test_x]
         if _is_rescaled(data.raw) or _is_rescaled(self._raw):
-            sets = _directions(sets[0]), _directions(sets[1]), _directions(sets[2])
-        theirs, own, test = (sample_hashes(x, by_fingerprint=all(map(reads_on_demand, sets))) for x in sets)
-        return theirs[trained], own, test
+            sets = [*map(_directions, sets)]
+        by_fingerprint = all(map(reads_on_demand, sets))
+        earlier_set, training_set, test_set = (sample_hashes(x, by_fingerprint=by_fingerprint) for x in sets)
+        return _SampleIds(earlier_set[earlier_indices], training_set, test_set)
 
     @lazy_property
     def _raw(self) -> Dataset:
@@ -231,11 +241,12 @@ def _range_of(x: Tensor, units: Dataset | None = None) -> tuple[float, float]:
     return float(low), float(high)
 
 
-def _other_range(what: str, theirs: tuple[float, float], ours: tuple[float, float], remedy: str) -> Iterator[Problem]:
-    (low, inner_low), (inner_high, high) = (sorted(ends) for ends in zip(theirs, ours, strict=True))
-    if high > low and (inner_high - inner_low) / (high - low) < RANGE_OVERLAP:
-        ranges = (f"{round(start, 6):.3g} to {round(end, 6):.3g}" for start, end in (theirs, ours))
-        yield Problem(f"{what} in the range {next(ranges)}, and this run's lie in {next(ranges)}; {remedy}")
+def _other_range(what: str, earlier: tuple[float, float], now: tuple[float, float], remedy: str) -> Iterator[Problem]:
+    union = max(earlier[1], now[1]) - min(earlier[0], now[0])
+    intersection = min(earlier[1], now[1]) - max(earlier[0], now[0])
+    if union > 0 and intersection / union < RANGE_OVERLAP:
+        before, here = (f"{round(start, 6):.3g} to {round(end, 6):.3g}" for start, end in (earlier, now))
+        yield Problem(f"{what} in the range {before}, and this run's lie in {here}; {remedy}")
 
 
 def _unchecked(who: str, reason: object) -> Problem:

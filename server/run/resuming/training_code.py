@@ -1,4 +1,8 @@
-"""Lets commands open the model of a run without importing the user's code that only its training needed."""
+"""Lets commands open the model of a run without importing the user's code that only its training needed.
+
+Within `deferring_training_code`, such components are *deferred*: the settings name them, but nothing imports them.
+Whoever must build or hash components replaces the deferred ones by built-in ones first.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,10 @@ from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, with_values
 
 
-def without_training_code(folder: Path, client: str | int | None = None) -> AbstractContextManager[None]:
-    """Read a run's settings without importing its rule and attack, nor its method and wrappers if they are not needed.
+def deferring_training_code(folder: Path, client: str | int | None = None) -> AbstractContextManager[None]:
+    """Defer the rule and the attack of a run, and its method and wrappers unless they are needed.
 
-    These are needed for a generator, and for a model that is taken from the checkpoint, such as a client's own one.
+    They are needed for a generator, and for a model that is taken from the checkpoint, such as a client's own one.
     """
     kinds = {"rule", "rule_wrapper", "attack"}
     if client is None and _has_saved_predictor(folder):
@@ -34,7 +38,7 @@ def _has_saved_predictor(folder: Path) -> bool:
 
 
 def deferred_components(experiment: Experiment) -> list[Choice]:
-    """Return the custom components that `without_training_code` keeps from being imported."""
+    """Return the custom components that `deferring_training_code` keeps from being imported."""
     aggregation, training = experiment.aggregation, experiment.training
     by_kind = {
         "rule": (aggregation.rule,),
@@ -46,7 +50,7 @@ def deferred_components(experiment: Experiment) -> list[Choice]:
     return [each for kind, choices in by_kind.items() for each in choices if registry.is_deferred(kind, each.name)]
 
 
-def without_rule_and_attack(experiment: Experiment) -> Experiment:
+def with_builtin_rule_and_attack(experiment: Experiment) -> Experiment:
     """Put the mean and no attack in the place of deferred ones, so that the other components can be built."""
     deferred = deferred_components(experiment)
     if any(each in deferred for each in (experiment.aggregation.rule, *experiment.aggregation.wrappers)):
@@ -56,11 +60,13 @@ def without_rule_and_attack(experiment: Experiment) -> Experiment:
     return experiment
 
 
-def without_deferred(experiment: Experiment) -> Experiment:
-    """Return settings that name no deferred component, and serve only to find the code that the model needs."""
+def with_builtin_training_code(experiment: Experiment) -> Experiment:
+    """Also replace a deferred method and its wrappers. The result serves only to find the code that the model needs."""
     deferred, training = deferred_components(experiment), experiment.training
-    kept = {
+    replaced = {
         "method": Choice(name="sgd") if training.method in deferred else training.method,
         "wrappers": tuple(each for each in training.wrappers if each not in deferred),
     }
-    return without_rule_and_attack(experiment).model_copy(update={"training": training.model_copy(update=kept)})
+    return with_builtin_rule_and_attack(experiment).model_copy(
+        update={"training": training.model_copy(update=replaced)}
+    )

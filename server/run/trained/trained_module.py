@@ -20,7 +20,7 @@ from fedgen.errors import SettingError
 from fedgen.files.tensor_reading import read_tensors
 from fedgen.models.hub.task_modules import inner_model, without_wrapper
 from fedgen.server.run.resuming.run_record import Recorded
-from fedgen.server.run.resuming.training_code import without_training_code
+from fedgen.server.run.resuming.training_code import deferring_training_code
 from fedgen.server.run.trained.trained_model import trained_model
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment
@@ -59,7 +59,7 @@ def embedding_factor(preparation: Preparation) -> float:
 
 def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
     """Load a model as `Result.model` describes."""
-    with without_training_code(folder, client):
+    with deferring_training_code(folder, client):
         return _load_module(folder, client, best, like)
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from pathlib import Path
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fedgen.errors import SettingError
 from fedgen.files.numerals import Numerals
-from fedgen.files.table import CellTable
+from fedgen.files.table import CellTable, number
 from fedgen.plugins.tables.column_kind import ReadingHints
 from fedgen.plugins.tables.columns import plain_numbers
 
@@ -48,6 +51,8 @@ def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], mark
 @given(st.lists(st.text("0123456789.,' e-+%kg", max_size=12), min_size=1, max_size=5))
 @settings(max_examples=100)
 def test_any_column_is_parsed_or_left_unchanged(cells: list[str]) -> None:
-    found = Numerals.of({*cells})
-    for readings in {} if found is None else found.readings.values():
-        assert len([*map(float, readings.values())]) == len(readings)
+    table = CellTable({"size": cells}, [(Path("t.csv"), row) for row in range(len(cells))])
+    with suppress(SettingError):  # an ambiguous decimal mark, or mixed units
+        parsed = plain_numbers(table, ["size"], ReadingHints([""])).columns["size"]
+        for cell, result in zip(cells, parsed, strict=True):
+            assert result == cell or (number(result) and re.search(r"\d", cell))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import Literal
 
 import numpy as np
 from flwr.app import Array as SentArray
@@ -16,6 +17,23 @@ from fedgen.plugins.flower.server.array_matching import Arrays, MatchedReply, ki
 
 VOTERS = 9
 """The number of replies that are compared with their messages. An app may have attackers of its own."""
+
+# The following thresholds are for the `projection` of a reply on the model that was sent. It is near 1 for weights,
+# and near 0 for changes.
+MIDPOINT = 0.5
+"""From here on, the first replies are taken for weights."""
+
+LARGE_GROWTH = 1.25
+"""Above this, the model was so small that its changes may resemble it, so later replies are examined too."""
+
+IMPLAUSIBLE_GROWTH = 2.0
+"""Above this, the first replies say little about what they are."""
+
+LEAST_FOR_WEIGHTS = 0.6
+"""Below this, later replies cast doubt on the guess that they are weights."""
+
+ROUNDING = 1e-4
+"""The share of a server step by which it may miss a direction, and still count as following it."""
 
 ASK = 'set training.method.replies = "weights" or "deltas"'
 
@@ -45,37 +63,41 @@ class ReplyKind:
     """
 
     def __init__(self, setting: str) -> None:
+        self._setting = setting
         self.kind = "weights" if setting == "auto" else setting
-        self.is_confirmed = self._is_set = setting != "auto"
-        self.was_used = self._has_guess = self._is_doubtful = False
-        self._keeps_looking = self._is_first = True
-        self._step: LastRoundReplies | None = None
-        self._rates: dict[str, float] = {}
+        self.is_confirmed = setting != "auto"
+        self.was_used = False
+        self._exchanges = 0
+        self._guess: Literal["none", "provisional", "settled"] = "none"  # from the replies alone
+        self._is_doubtful = False  # if so, a guess that was used needs the ServerApp's confirmation
+        self._last_replies: LastRoundReplies | None = None
+        self._server_rates: dict[str, float] = {}  # by array
 
     def see_replies(self, matches: Sequence[MatchedReply], averages_weights: bool) -> None:
         """Update `kind`. averages_weights: Whether the strategy is one of Flower's, which expect weights."""
-        is_first, self._is_first = self._is_first, False
-        if not is_first and not any(match.counterparts for match in matches):
+        self._exchanges += 1
+        if self._exchanges > 1 and not any(match.counterparts for match in matches):
             self.require_setting()
-        if self.is_confirmed or not self._keeps_looking:
+        if self.is_confirmed or self._guess == "settled":
             return
         ratios = [ratio for match in matches[:VOTERS] if (ratio := projection(match.values, match.start)) is not None]
-        if not ratios:
-            self._has_guess = True
+        if not ratios:  # the model is zero, so its weights are also its changes
+            self._guess = "provisional"
             return
         ratio = median(ratios)
         if averages_weights:
-            self._keeps_looking, self.is_confirmed = False, kind_of(ratio) == "weights" and not self._has_guess
-        elif self._has_guess:
-            self._is_doubtful |= ratio < 0.6
+            self.is_confirmed = self._guess == "none" and kind_of(ratio) == "weights"
+            self._guess = "settled"
+        elif self._guess == "provisional":
+            self._is_doubtful |= ratio < LEAST_FOR_WEIGHTS
         else:
-            self.kind = "weights" if ratio >= 0.5 else "deltas"
-            self._is_doubtful = not kind_of(ratio) or ratio > 2
-            self._has_guess, self._keeps_looking = True, ratio > 1.25
+            self.kind = "weights" if ratio >= MIDPOINT else "deltas"
+            self._is_doubtful = not kind_of(ratio) or ratio > IMPLAUSIBLE_GROWTH
+            self._guess = "provisional" if ratio > LARGE_GROWTH else "settled"
 
     def require_setting(self) -> None:
         """Raise SettingError unless the user has said what the replies are."""
-        if not self._is_set:
+        if self._setting == "auto":
             raise SettingError(
                 "the training messages hold no floating-point arrays, so fedgen cannot tell whether the replies are "
                 f"weights or changes; if they are either, {ASK}, and the attack and the rule take them as they are"
@@ -93,22 +115,22 @@ class ReplyKind:
                 for name in matches[0].counterparts:
                     terms = (weight * decode_array(each[name]) for weight, each in zip(weights, replies, strict=True))
                     mean[name] = np.asarray(sum(terms) / weights.sum())
-        self._step = LastRoundReplies(matches[0], means)
+        self._last_replies = LastRoundReplies(matches[0], means)
 
     def see_step(self, arrays: Mapping[str, SentArray]) -> None:
         """Compare the next model with the last replies. Raises SettingError if a used reading is wrong or unclear."""
-        step, self._step = self._step, None
-        if step is None:
+        last, self._last_replies = self._last_replies, None
+        if last is None:
             return
-        votes = {}
-        for name, sent in step.match.counterparts.items():
-            before, means = step.match.sent[sent], [mean[name] for mean in step.means]
+        votes = {}  # a kind -> an array that the server has used so
+        for name, sent in last.match.counterparts.items():
+            before, means = last.match.sent[sent], [mean[name] for mean in last.means]
             if (after := _successor(arrays, sent, before)) is None:
                 continue
             if before.any():
-                votes[_use_of(before, after, means, self._rates.get(name, 1.0))] = name
-            elif rate := projection({name: after}, {name: means[0]}):  # both readings imply this server learning rate
-                self._rates[name] = rate
+                votes[_use_of(before, after, means, self._server_rates.get(name, 1.0))] = name
+            elif rate := projection({name: after}, {name: means[0]}):  # from zero, both kinds imply this rate
+                self._server_rates[name] = rate
         votes.pop("", None)
         other = "deltas" if self.kind == "weights" else "weights"
         if other in votes and (self.was_used or self.kind in votes):
@@ -142,19 +164,20 @@ def _use_of(before: Array, after: Array, means: Sequence[Array], rate: float = 1
         start = before.ravel().astype(np.float64)
         step = after.ravel() - start
         length = np.linalg.norm(step)
-        tolerance = 1e-4 * length + 4 * np.finfo(before.dtype).eps * np.linalg.norm(start)
-        if not length > 100 * tolerance:
+        tolerance = ROUNDING * length + 4 * np.finfo(before.dtype).eps * np.linalg.norm(start)
+        if not length > 100 * tolerance:  # the step is hardly more than the rounding of the model
             return ""
 
-        def errors(directions: list[Array], scaled: bool) -> float:
+        def least_error(directions: list[Array], scaled: bool) -> float:
             factors = [step @ each / (each @ each) if scaled else rate for each in directions]
             residuals = [np.linalg.norm(step - factor * each) for factor, each in zip(factors, directions, strict=True)]
             return float(np.nanmin([length, *residuals]))
 
         for scaled in (False, True):
-            as_weights = errors([mean.ravel() - start for mean in means], scaled)
-            as_deltas = errors([mean.ravel() for mean in means], scaled)
-            if min(as_weights, as_deltas) <= tolerance and max(as_weights, as_deltas) > 5 * tolerance:
+            as_weights = least_error([mean.ravel() - start for mean in means], scaled)
+            as_deltas = least_error([mean.ravel() for mean in means], scaled)
+            fits_only_one = min(as_weights, as_deltas) <= tolerance and max(as_weights, as_deltas) > 5 * tolerance
+            if fits_only_one:
                 return "weights" if as_weights < as_deltas else "deltas"
     return ""
 

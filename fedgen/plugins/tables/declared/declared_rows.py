@@ -67,7 +67,7 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
         column.known if column.filled and not column.has_missing else column.values for column in features
     ]
     loses_digits = any(column.is_coarse(values) for column, values in zip(features, checked_values, strict=True))
-    x = matrix(features, fine=loses_digits)
+    x = matrix(features, in_float64=loses_digits)
     labels = label.values.astype(np.int64 if label.column.categories else np.float32)
     dropped = len(complete) - len(file_rows)
     schema = Schema(_columns(declaration, roles, features, label), dropped, declaration.rules, declared=True)

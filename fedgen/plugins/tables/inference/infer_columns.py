@@ -91,7 +91,7 @@ def features(
         replace(column, declared=False, format=declaration.format)
         for column, declaration in zip(describe_features(features), declared, strict=True)
     ]
-    x, used = impute_missing(matrix(features, fine=needs_float64), described, missing_policy.training, where)
+    x, used = impute_missing(matrix(features, in_float64=needs_float64), described, missing_policy.training, where)
 
     left_out = {name: Column(name, "left out", why=why) for name, why in reasons.items()}
     return x, left_out | {column.name: column for column in used}, declared

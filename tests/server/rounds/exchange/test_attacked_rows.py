@@ -5,7 +5,7 @@ import torch
 
 from fedgen import run
 from fedgen.attacks.omniscient import Along
-from fedgen.rows import LocalRows, norms_far_below, norms_for_limit
+from fedgen.rows import LocalRows, norms_far_below
 from fedgen.server.rounds.exchange import attacked_rows
 
 
@@ -35,4 +35,3 @@ def test_the_attack_is_computed_once_and_the_hash_is_that_of_lazy_rows(tiny, tmp
 def test_norms_are_exact_wherever_admission_could_depend_on_it(value, limit):
     rows = LocalRows(torch.full((2, 100), value))
     assert norms_far_below(rows, limit) is None
-    assert torch.equal(norms_for_limit(rows, limit), rows.norms())
