@@ -13,6 +13,8 @@ from fedgen.custom.origin import is_custom
 from fedgen.machine.compilation import is_compiled
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.base.length_groups import predicts_tokens, text_lengths
+from fedgen.models.hub.pretrained import is_masked_language_model
+from fedgen.models.hub.task_modules import LanguageModel
 
 KNOWN_PACKAGES = frozenset({"bitsandbytes", "fedgen", "peft", "torch", "transformers"})
 """The packages whose layers treat each sample alone, except for BatchNorm and mixtures of experts."""
@@ -32,6 +34,8 @@ def ignores_padding(module: nn.Module, x: Tensor) -> bool:
         return False
     if is_compiled(module):  # every new shape might compile it again
         return False
+    if isinstance(module, LanguageModel) and not module.is_encoder_decoder and is_masked_language_model(module.config):
+        return False  # an encoder with the head of a language model has no mask, and reads all that follows
     return predicts_tokens(module) or _passes_trial(module, x)
 
 

@@ -111,10 +111,14 @@ def test_masked_inputs_train_a_masked_language_model(as_object, models, tmp_path
 
 
 def test_weights_with_the_head_of_a_language_model_keep_it_with_a_warning(models, tmp_path):
-    name = str(models / "masked")
-    earlier = run(one_step(tagged(8), {"name": name, "keep_head": "saved"}), tmp_path / "earlier")  # as 0.10 trained it
-    result = run(one_step(tagged(8), {"name": name, "weights": str(earlier.folder)}), tmp_path / "run")
+    ids, labels = (collated(tagged(8))[key] for key in ("input_ids", "labels"))
+    model = {"name": str(models / "masked"), "loss": "token_cross_entropy"}
+    pairs = one_step(TensorDataset(ids, labels), model, data={"partition": "iid"})
+    earlier = run(pairs.replace(model={"keep_head": "saved"}), tmp_path / "earlier")  # as 0.10 trained it
+    result = run(pairs.replace(model={"weights": str(earlier.folder)}), tmp_path / "run")
     assert result.initial_metrics["loss"] == pytest.approx(earlier.metrics["loss"])
+    expected = torch.nn.functional.cross_entropy(result.model()(ids).mT, labels)  # it reads the tokens that follow
+    assert result.metrics["loss"] == pytest.approx(expected.item(), abs=1e-5)
     assert any("head of a language model" in str(warning) for warning in result.warnings)
 
 
