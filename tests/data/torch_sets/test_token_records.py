@@ -204,6 +204,11 @@ def test_a_leftover_class_label_counts_only_if_the_labels_are_its_copy(models):
     assert read([1, 0] * 4) == (("0", "1"), 8)
 
 
+def test_records_of_a_generator_are_read_by_name(models):
+    dataset = load_data(one_step(pairs(), str(models / "masked"), data={"train": (each for each in padded(pairs()))}))
+    assert torch.equal(dataset.x, load_data(one_step(pairs(), str(models / "masked"))).x)
+
+
 def test_the_ignored_label_of_a_text_is_no_class(models):
     dataset = load_data(one_step(pairs(lambda row: row % 2 if row else -100), str(models / "masked")))
     assert (dataset.classes, len(dataset.y)) == (("0", "1"), 7)
