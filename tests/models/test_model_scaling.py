@@ -377,8 +377,9 @@ def test_declared_ranges_scale_private_and_plain_runs_alike_without_reading_a_ro
         experiment = houses(tmp_path / "t.csv", targets, privacy=privacy)
         federation = Federation(experiment.replace(data={"dataset": {"schema": str(tmp_path / "schema.toml")}}))
         found.append((federation.dataset.model_scaling.record(), federation.experiment.training.optimizer.params["lr"]))
-    assert found[0] == found[1] == found[2]
-    scaling, lr = found[0]
+    assert found[0][0] == found[1][0]
+    assert found[1] == found[2]
+    scaling, lr = found[1]
     assert (scaling["inputs"]["mean"], scaling["targets"]["mean"], lr) == ([125, 50, 0, 0], [350_000], 0.0667)
 
 
@@ -399,6 +400,12 @@ def test_the_default_rate_follows_the_largest_eigenvalue(optimizer, first):
     expected = 0.2 / torch.linalg.eigvalsh(x.T @ x / len(x))[-1].item()
     assert federation.experiment.training.optimizer.params["lr"] == pytest.approx(expected, rel=0.0005)
     assert expected < 0.1
+
+
+def test_a_declared_table_without_privacy_gets_the_rate_of_its_samples(tmp_path):
+    (tmp_path / "schema.toml").write_text(SCHEMA)
+    experiment = houses(tmp_path / "t.csv").replace(data={"dataset": {"schema": str(tmp_path / "schema.toml")}})
+    assert Federation(experiment).experiment.training.optimizer.params["lr"] == 0.1
 
 
 @pytest.mark.parametrize("model", [{"hidden": [1024]}, {"hidden": [128], "norm": "layer"}])

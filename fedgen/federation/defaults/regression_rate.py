@@ -61,9 +61,7 @@ def _stable_rate(experiment: Experiment, dataset: Dataset) -> float:
     """
     parameters = experiment.model.params
     width = (1, *parameters.get("hidden", ()))[-1] * (1 if parameters.get("norm", "none") == "none" else 5)
-    # A declared table has the same rate with and without privacy.
-    reads_no_rows = is_private(experiment) or (dataset.schema is not None and dataset.schema.declared)
-    eigenvalue = _count_columns(dataset) if reads_no_rows else _largest_eigenvalue(dataset)
+    eigenvalue = _count_columns(dataset) if is_private(experiment) else _largest_eigenvalue(dataset)
     highest = Sgd.lr if width <= STABLE_WIDTH else Sgd.lr * STABLE_WIDTH / width / 2
     lr = min(highest, STABLE_STEP / eigenvalue if eigenvalue else inf)
     return float(f"{lr:.3g}")
