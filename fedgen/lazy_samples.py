@@ -1,4 +1,7 @@
-"""Samples that become float32 only when they are indexed: images kept as bytes, and data that stay on disk."""
+"""Samples that become float32 only when they are indexed: images kept as bytes, and data that stay on disk.
+
+Any other operation computes all rows, so code that handles a whole data set uses `subset` and `chunks`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Supervision of Ray workers: starting them, replacing dead or stuck ones, and following the cluster's size."""
+"""Supervision of Ray workers: starting them, replacing dead or stuck ones, and following the cluster's size.
+
+Ray's own restarts might wait forever for a CPU. A block fails once ten workers have died while computing it alone.
+"""
 
 from __future__ import annotations
 
