@@ -37,6 +37,11 @@ def is_squared_loss(name: object) -> bool:
     return is_regression_loss(name) and bool(re.search("squared|MSE|mse", str(name)))
 
 
+def is_robust_loss(name: object) -> bool:
+    """Return whether `model.loss` names a loss of regression that is linear for large errors."""
+    return is_regression_loss(name) and not is_squared_loss(name)
+
+
 def has_threshold(name: object) -> bool:
     """Return whether `model.loss` names a loss of regression that is linear beyond a threshold."""
     return is_regression_loss(name) and bool(re.search("(?i)huber|smooth", str(name)))

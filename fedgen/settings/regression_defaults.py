@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
 from fedgen.settings.choice import name_of, traits_of
-from fedgen.settings.label_kinds import has_threshold, is_regression_loss, is_squared_loss
+from fedgen.settings.label_kinds import has_threshold, is_robust_loss
 from fedgen.settings.predicates import DENSE_MODELS, WITH_LOGITS, Tables, loss_name, may_standardise_targets
 
 FOR_REGRESSION = "regression"
@@ -15,17 +15,14 @@ FOR_REGRESSION = "regression"
 
 
 def derives_rate(tables: Tables) -> bool:
-    """Return whether SGD may train a dense built-in model on scaled targets, under any loss but absolute error."""
-    loss = loss_name(tables)
-    is_dense = get(tables, "model.name", "mlp") in DENSE_MODELS
-    is_absolute_error = is_regression_loss(loss) and not (is_squared_loss(loss) or has_threshold(loss))
-    return is_dense and not is_absolute_error and _has_sgd_on_scaled_targets(tables)
+    """Return whether SGD may train a dense built-in model on scaled targets."""
+    return get(tables, "model.name", "mlp") in DENSE_MODELS and _has_sgd_on_scaled_targets(tables)
 
 
 def derives_schedule(tables: Tables) -> bool:
-    """Return whether SGD may train a built-in model on scaled targets, under a loss with a threshold."""
+    """Return whether SGD may train a built-in model on scaled targets, under a loss that is linear for large errors."""
     is_built_in = get(tables, "model.name", "mlp") in WITH_LOGITS
-    return is_built_in and has_threshold(loss_name(tables)) and _has_sgd_on_scaled_targets(tables)
+    return is_built_in and is_robust_loss(loss_name(tables)) and _has_sgd_on_scaled_targets(tables)
 
 
 def _has_sgd_on_scaled_targets(tables: Tables) -> bool:
@@ -44,8 +41,9 @@ def with_regression_defaults(tables: Table) -> Table:
     plain = {**tables, "model": {"name": model} if isinstance(model, str) else model}
     plain = {name: table.model_dump() if hasattr(table, "model_dump") else table for name, table in plain.items()}
     defaults = {}
-    if derives_rate(plain) and get(plain, "training.optimizer.lr", "auto") == "auto":
+    has_rate = get(plain, "training.optimizer.lr", "auto") != "auto"
+    if derives_rate(plain) and not has_rate:
         defaults["auto_optimizer"] = FOR_REGRESSION
-    if derives_schedule(plain) and "schedule" not in training:
+    if derives_schedule(plain) and "schedule" not in training and (has_threshold(loss_name(plain)) or not has_rate):
         defaults["auto_schedule"] = FOR_REGRESSION
     return {**tables, "training": {**defaults, **training}} if defaults else tables

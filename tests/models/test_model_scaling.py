@@ -327,7 +327,7 @@ def test_the_advice_for_an_own_loop_works(tmp_path):
 # Thresholds
 
 
-@pytest.mark.parametrize("loss", ["huber", nn.HuberLoss(delta=5000), nn.SmoothL1Loss(beta=100)])
+@pytest.mark.parametrize("loss", ["huber", nn.HuberLoss(delta=5000), nn.SmoothL1Loss(beta=100), "absolute_error"])
 def test_a_loss_with_a_threshold_learns_prices(loss, tmp_path):
     experiment = houses(tmp_path / "t.csv", model={"loss": loss, "hidden": [128]}, rounds=15)
     assert run(experiment, tmp_path / "run").metrics["r_squared"] > 0.95
@@ -341,7 +341,8 @@ def test_a_loss_with_a_threshold_learns_prices(loss, tmp_path):
         ("huber", {"schedule": "constant"}, "constant", 0.1),
         ("huber", {"optimizer": "adam"}, "constant", 0.001),
         (nn.HuberLoss(delta=1e6), {}, "constant", 0.1),
-        ("absolute_error", {}, "constant", 0.1),
+        ("absolute_error", {}, "cosine", 0.2),
+        ("absolute_error", {"optimizer": {"lr": 0.05}}, "constant", 0.05),
     ],
 )
 def test_sgd_decays_by_default_where_errors_are_beyond_the_threshold(loss, training, schedule, lr, tmp_path):
@@ -427,7 +428,7 @@ def test_a_script_and_a_study_can_ask_for_more_rounds_under_the_default_decay(tm
     [
         ({"training": {"optimizer": {"lr": 0.1}}}, 0.1),
         ({"training": {"optimizer": "adam"}}, 0.001),
-        ({"model": {"loss": "absolute_error"}}, 0.1),
+        ({"model": {"loss": "absolute_error"}, "training": {"schedule": "constant"}}, 0.1),
         ({"data": {"standardise_targets": False}}, 0.1),
     ],
 )

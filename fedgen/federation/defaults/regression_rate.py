@@ -12,7 +12,7 @@ from fedgen.federation.data.scaling_constants import is_private
 from fedgen.federation.measures import find_measure
 from fedgen.lazy_samples import subset
 from fedgen.settings.experiment import Experiment, with_values
-from fedgen.settings.label_kinds import has_threshold
+from fedgen.settings.label_kinds import has_threshold, is_robust_loss
 from fedgen.settings.regression_defaults import FOR_REGRESSION, derives_rate, derives_schedule
 from fedgen.training.optimizers import Sgd
 
@@ -42,7 +42,7 @@ def with_regression_rate(experiment: Experiment, example_data: Dataset) -> Exper
         if targets and is_open and derives_rate(experiment.model_dump()):
             if "schedule" in resolved:  # the cosine halves the mean rate
                 resolved["optimizer"] = training.optimizer.model_dump() | {"lr": 2 * Sgd.lr}
-            elif not has_threshold(experiment.model.loss_name):
+            elif not is_robust_loss(experiment.model.loss_name):
                 lr = _stable_rate(experiment, example_data)
                 resolved["optimizer"] = training.optimizer.model_dump() | {"lr": lr}
     return with_values(experiment, training=resolved) if resolved else experiment
@@ -50,6 +50,8 @@ def with_regression_rate(experiment: Experiment, example_data: Dataset) -> Exper
 
 def _threshold(experiment: Experiment) -> float:
     """Return the error from which the loss is linear."""
+    if not has_threshold(experiment.model.loss_name):
+        return 0.0
     options = getattr(find_measure("loss", experiment.model.loss), "options", {})
     return float(options.get("delta", options.get("beta", 1)))
 
