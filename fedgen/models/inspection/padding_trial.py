@@ -22,6 +22,9 @@ KNOWN_PACKAGES = frozenset({"bitsandbytes", "fedgen", "peft", "torch", "transfor
 SHORT = 4
 """The tokens of the shorter text of the trial."""
 
+ROUNDING = 1e-3
+"""The relative difference between a text's features alone and in a batch that is put down to float32 rounding."""
+
 
 def reads_texts(module: nn.Module) -> bool:
     """Return whether a module is a built-in text model, or the wrapper of one from Hugging Face."""
@@ -53,14 +56,26 @@ def _treats_samples_alone(layer: nn.Module) -> bool:
 
 
 def _passes_trial(module: nn.Module, x: Tensor) -> bool:
-    """Disturb the embedding of a padding token. If the model masks it, not a bit of the text's states changes."""
     batch = _short_and_long(module, x)
     try:
-        plain, disturbed = (_states_of_short_text(module, batch, disturbs) for disturbs in (False, True))
+        with torch.no_grad(), isolated_rng(), evaluating(module):
+            return _masks_padding(module, batch) and _ignores_width(module, batch)
     except Exception:  # the model cannot take these texts, and keeps whole batches
         raise_if_bug()
         return False
+
+
+def _masks_padding(module: nn.Module, batch: Tensor) -> bool:
+    """Disturb the embedding of a padding token. If the model masks it, not a bit of the text's states changes."""
+    plain, disturbed = (_states_of_short_text(module, batch, disturbs) for disturbs in (False, True))
     return len(disturbed) == len(plain) > 0 and all(map(torch.equal, plain, disturbed))
+
+
+def _ignores_width(module: nn.Module, batch: Tensor) -> bool:
+    """Compare the short text alone and with padding. A model may mask the padding, and still pool over its places."""
+    alone, padded = _features_of_short_text(module, batch[:1]), _features_of_short_text(module, batch)
+    epsilon = max(torch.finfo(weight.dtype).eps for weight in module.parameters() if weight.is_floating_point())
+    return bool((alone - padded).norm() <= max(ROUNDING, 8 * epsilon) * alone.norm())
 
 
 def _short_and_long(module: nn.Module, x: Tensor) -> Tensor:
@@ -90,9 +105,25 @@ def _states_of_short_text(module: nn.Module, batch: Tensor, disturbs: bool) -> l
         vectors[0, -1] += disturbs * torch.linspace(-10, 10, vectors.shape[2], device=vectors.device)
         return vectors
 
-    with torch.no_grad(), isolated_rng(), evaluating(module), ExitStack() as hooks:
+    with ExitStack() as hooks:
         for layer in module.modules():
             if isinstance(layer, nn.Embedding | nn.Linear):
                 hooks.enter_context(layer.register_forward_hook(watch))
         outputs = module(batch)[0]
     return [*states, outputs[:SHORT] if outputs.dim() == 2 else outputs] if embeddings else []
+
+
+def _features_of_short_text(module: nn.Module, batch: Tensor) -> Tensor:
+    """Return what the last linear layer reads of the first text. Its few outputs may be too near zero to compare."""
+    features = []
+
+    def watch(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        if len(inputs[0]) == len(batch):
+            features.append(inputs[0][0, :SHORT] if inputs[0].dim() == 3 else inputs[0][0])
+
+    with ExitStack() as hooks:
+        for layer in module.modules():
+            if isinstance(layer, nn.Linear):
+                hooks.enter_context(layer.register_forward_pre_hook(watch))
+        outputs: Tensor = module(batch)
+    return (features[-1] if features else outputs[0]).float()
