@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from fedgen.machine.device import HOST, OutOfMemory, gpu_errors
 from fedgen.machine.host_copies import select
 from fedgen.models.base.length_groups import length_groups
+from fedgen.models.hub.task_modules import Outputs
 from fedgen.parameters import Tensors
 
 Forward = Callable[[Tensor], Tensor]
@@ -32,8 +33,9 @@ def _is_text(x: Tensor) -> bool:
 
 
 def tokens_at_once(module: nn.Module, y: Tensor) -> int:
-    """Return the tokens of one part. With targets y[s, t] for each token, they follow the vocabulary."""
-    if y.dim() == 1:
+    """Return the tokens of one part. If the targets y[s, t] are tokens too, their number follows the vocabulary."""
+    is_classifier = isinstance(module, Outputs) and module.model.get_output_embeddings() is None
+    if is_classifier or y.dim() == 1 or y.is_floating_point():
         return TOKENS
     vocabulary = max((len(weight) for weight in module.parameters() if weight.dim() == 2), default=1)
     return min(TOKENS, LOGITS // max(1, vocabulary))

@@ -200,6 +200,31 @@ def test_only_models_that_ignore_padding_are_grouped(kind):
     assert ignores_padding(classifier(kind, **options), TOKENS) == expected
 
 
+READING_THE_WIDTH = {
+    "xlm": {"emb_dim": 16, "n_layers": 1, "n_heads": 2, "pad_index": 0, "summary_type": "mean"},
+    "flaubert": {"emb_dim": 16, "n_layers": 1, "n_heads": 2, "pad_index": 0, "summary_type": "last"},
+    "funnel": {"block_sizes": [2, 2], "d_model": 16, "n_head": 2, "d_head": 8, "d_inner": 16},
+}
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("kind", READING_THE_WIDTH)
+def test_a_model_that_masks_padding_but_pools_over_it_keeps_whole_batches(kind):
+    import transformers
+
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(kind, vocab_size=30, **READING_THE_WIDTH[kind])
+    module = Outputs(transformers.AutoModelForSequenceClassification.from_config(config), "", padding=0).eval()
+    assert not torch.allclose(module(TOKENS)[1:], module(TOKENS[1:]), atol=1e-5)
+    assert not ignores_padding(module, TOKENS)
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_rounding_does_not_count_as_reading_padding(dtype):
+    assert ignores_padding(classifier("bert", num_hidden_layers=4).to(dtype), TOKENS)
+
+
 class Centred(nn.Linear):
     def forward(self, x):
         return super().forward(x - x.mean(0))
@@ -236,6 +261,19 @@ def test_the_logits_of_an_evaluation_follow_the_vocabulary(folder, monkeypatch):
         with passes() as shapes:
             each.evaluate(whole_block(federation).start[0], dataset.x, dataset.y)
         assert max(rows * width for rows, width in shapes) <= 64
+
+
+@pytest.mark.transformers
+def test_a_large_embedding_alone_does_not_shrink_the_parts_of_an_evaluation():
+    import transformers
+
+    config = transformers.BertConfig(vocab_size=250_000, hidden_size=2, num_hidden_layers=1, num_attention_heads=1)
+    tagger = Outputs(transformers.BertForTokenClassification(config), "", padding=0)
+    masked = Outputs(transformers.BertForMaskedLM(config), "", padding=0)
+    tokens_at_once, most = chunked_evaluation.tokens_at_once, chunked_evaluation.TOKENS
+    assert tokens_at_once(tagger, TOKENS) == most
+    assert tokens_at_once(nn.Embedding(250_000, 2), torch.zeros(2, 3)) == most, "several labels or numbers"
+    assert tokens_at_once(masked, TOKENS) == chunked_evaluation.LOGITS // 250_000
 
 
 WIDTHS = {}
