@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -68,3 +69,45 @@ def test_passes_and_waits(name, data, count, groups, folder):
     assert passes == groups * STEPS
     assert waits < waits_before
     assert len(groups) > 1 or of_model == of_model_before
+
+
+def compute_loss(model, batch):
+    return model(input_ids=batch[0]).logits.square().mean()
+
+
+def fit(model, loader, context):
+    for batch in loader:
+        compute_loss(model, batch)
+
+
+@pytest.mark.parametrize("function", [compute_loss, fit])
+@pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
+def test_cutting_a_custom_batch_costs_no_wait_per_step(function, name, data, folder):
+    from emulated_kernels import counters
+
+    def waits(steps):
+        files = dict.fromkeys(("train", "test"), f"{name}16.jsonl")
+        training = {"device": "cuda", "batch_size": 2, "steps": steps, "keep_optimizer": None}
+        training[function.__name__] = f"{__name__}:{function.__name__}"
+        federation = Federation(finetuning(folder, name, data | files).replace(training=training))
+        method, model = federation.method, federation.learner.model
+        assert model.row_ends is not None
+        block = federation.block(torch.tensor([0]), model.initial(federation.streams, 0), {}, 0)
+        message, inside = method.broadcast(method.initial_state(0), 0), []
+        method.client_update(message, block)  # the first steps load kernels
+
+        def note_waits(sign, layer, *_):
+            if type(layer).__name__ in ("BertForSequenceClassification", "LlamaForCausalLM"):
+                inside.append(sign * counters()["waits"])
+
+        with (
+            nn.modules.module.register_module_forward_pre_hook(partial(note_waits, -1)),
+            nn.modules.module.register_module_forward_hook(partial(note_waits, 1)),
+        ):
+            began = counters()["waits"]
+            method.client_update(message, block)
+        assert len(inside) == 2 * steps
+        return counters()["waits"] - began - sum(inside)
+
+    with restoring_torch_settings():
+        assert waits(steps=6) == waits(steps=2)
