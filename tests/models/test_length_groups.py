@@ -83,6 +83,7 @@ def whole_block(federation):
 CASES = {
     "classifier": ("masked", LONG_TEXTS, {}),
     "pairs with class weights": ("masked", LONG_TEXTS | {"text_pair": "second"}, {"class_weights": "balanced"}),
+    "prompt": ("masked", LONG_TEXTS, {"prompt": "{text} w1 {gap}", "words": ["w2", "w3"]}),
     "causal classifier": ("gpt", LONG_TEXTS, {}),
     "causal": ("llama", LONG_CHATS, {}),
     "encoder and decoder": ("t5", LONG_CHATS, {}),
@@ -248,6 +249,9 @@ def test_predictions_keep_their_order(folder, tmp_path):
     assert [rows for rows, _ in shapes[-2:]] == [10, 2]
     for row in 0, 1, 3:
         assert together[row] == pytest.approx(result.predict([texts[row]]).probabilities[0], abs=1e-5)
+    with passes() as shapes:
+        result.predict(texts[:2])
+    assert len(shapes) == 1, "the trial would cost more than it saves"
 
 
 @pytest.mark.transformers
