@@ -22,11 +22,11 @@ from fedgen.machine.linux import processor_vendor
 NARROWEST = 64
 """The number of inputs and of outputs from which oneDNN is faster."""
 
-LARGE_WEIGHT = 1 << 17
-"""The size from which a weight always takes oneDNN, so that a sample has the same bits alone as in a batch."""
+FEWEST_ROWS, LARGE_PRODUCT = 8, 1 << 22
+"""The numbers of rows and of multiplications from which oneDNN is faster. Below them, it takes up to twice as long."""
 
-LARGE_PRODUCT = 1 << 22
-"""The number of multiplications from which a smaller weight does."""
+LARGE_WEIGHT = 1 << 17
+"""The size from which a weight takes oneDNN for any number of rows, within `with_one_kernel_per_weight`."""
 
 LARGEST_GRADIENT = 1 << 24
 """The size of a weight above which oneDNN is slower at its gradient, and needs a second copy of it."""
@@ -37,6 +37,7 @@ TILE_ROWS = (4, 16, 32, 48, 64, 80, 96, 128, 160, 192, 256, 320, 384, 512, 2048)
 PLAIN_KERNEL = "blas"
 
 _IS_OFF: ContextVar[bool] = ContextVar("is_off", default=False)
+_IGNORES_ROWS: ContextVar[bool] = ContextVar("ignores_rows", default=False)
 
 
 @cache
@@ -60,10 +61,18 @@ def with_plain_products() -> AbstractContextManager[object]:
     return set_within(_IS_OFF, True)
 
 
+def with_one_kernel_per_weight() -> AbstractContextManager[object]:
+    """Return a context in which a large weight gives a sample the same bits alone as in a batch."""
+    return set_within(_IGNORES_ROWS, True)
+
+
 def is_large(rows: int, inputs: int, outputs: int) -> bool:
     size = inputs * outputs
-    is_wide = rows > 0 and min(inputs, outputs) >= NARROWEST
-    return is_wide and (size >= LARGE_WEIGHT or rows * size >= LARGE_PRODUCT)
+    if rows == 0 or min(inputs, outputs) < NARROWEST:
+        return False
+    if size >= LARGE_WEIGHT and _IGNORES_ROWS.get():
+        return True
+    return rows >= FEWEST_ROWS and rows * size >= LARGE_PRODUCT
 
 
 def linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:

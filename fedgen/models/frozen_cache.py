@@ -21,7 +21,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from fedgen.machine.device import gpu_model
 from fedgen.machine.fast_layers import fast_layers
-from fedgen.machine.products import kernel_name
+from fedgen.machine.products import kernel_name, with_one_kernel_per_weight
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.sample_cache import FOR_LATER, Key, SampleCache, TensorForm, hollow, is_solid, key_of, keys_of
 from fedgen.parameters import canonical
@@ -205,8 +205,14 @@ class FrozenLayers:
                 tensors.extend((is_read, each.to("cpu", copy=is_read)) for each in leaves if isinstance(each, Tensor))
             return outputs
 
-        # The cache must hold the bits of one kernel, whoever fills it.
-        with torch.no_grad(), isolated_rng(), evaluating(module), fast_layers(module), self.with_handler(record):
+        with (
+            torch.no_grad(),
+            isolated_rng(),
+            evaluating(module),
+            fast_layers(module),  # the cache must hold the bits of one kernel, whoever fills it
+            with_one_kernel_per_weight(),
+            self.with_handler(record),
+        ):
             forward(canonical(x))  # as rows of a batch they lie anywhere
         return [  # contiguous, as they come from the cache: the layout decides the bits of what follows
             [

@@ -19,7 +19,7 @@ from fedgen.models.lora import Lora
 
 pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch was built without oneDNN")
 
-WIDE = 384
+ROWS, WIDE = 32, 384
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_outputs_and_gradients_equal_those_of_torch(rows, shape, options):
     x = torch.randn(*rows, shape[1], requires_grad=True)
     weight = (torch.randn(shape[::-1]).T if is_transposed else torch.randn(shape)).div(30).requires_grad_(trains_weight)
     biases = [torch.full(shape[:1], 9.0, requires_grad=True)] * has_bias
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, products.with_one_kernel_per_weight():
         patch.setattr(products, "processor_gains", lambda: True)
         assert "_Linear" in linear(x, weight).grad_fn.name()
         found = outputs_and_gradients(lambda x: linear(x, weight, *biases), x, weight, *biases)
@@ -78,7 +78,7 @@ def test_thousands_of_lengths_give_the_kernel_few_shapes():
 
 
 def test_a_frozen_layer_keeps_no_inputs(kernel_calls):
-    x = torch.randn(20, WIDE, requires_grad=True)
+    x = torch.randn(ROWS, WIDE, requires_grad=True)
     saved = []
     with torch.autograd.graph.saved_tensors_hooks(lambda each: saved.append(each.shape) or each, lambda each: each):
         linear(x, torch.randn(WIDE, WIDE))
@@ -86,7 +86,7 @@ def test_a_frozen_layer_keeps_no_inputs(kernel_calls):
 
 
 def test_checkpointed_blocks_are_recomputed_with_the_kernel(kernel_calls):
-    module, x = nn.Sequential(nn.Sequential(nn.Linear(WIDE, WIDE), nn.Tanh())), torch.randn(8, WIDE)
+    module, x = nn.Sequential(nn.Sequential(nn.Linear(WIDE, WIDE), nn.Tanh())), torch.randn(ROWS, WIDE)
     expected = torch.autograd.grad(module(x).sum(), [*module.parameters()])
     checkpoint_blocks(module)
     with fast_layers(module):
@@ -106,7 +106,7 @@ def under_autocast(layer, x):
 
 
 def test_double_backward_gives_torchs_result(kernel_calls):
-    layer, x = nn.Linear(WIDE, WIDE), torch.randn(8, WIDE)
+    layer, x = nn.Linear(WIDE, WIDE), torch.randn(ROWS, WIDE)
     expected = second_derivative(layer, x)
     with fast_layers(layer):
         torch.testing.assert_close(second_derivative(layer, x), expected)
@@ -124,7 +124,7 @@ ORDINARY = {
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("call", ORDINARY.values(), ids=ORDINARY)
 def test_transformed_calls_take_the_ordinary_path(call, kernel_calls):
-    layer, x = nn.Linear(WIDE, WIDE), torch.randn(8, WIDE)
+    layer, x = nn.Linear(WIDE, WIDE), torch.randn(ROWS, WIDE)
     with fast_layers(layer):
         found = call(layer, x)
     torch.testing.assert_close(found, call(layer, x), rtol=0, atol=0)
@@ -141,13 +141,19 @@ def test_custom_and_small_layers_take_the_ordinary_path(kernel_calls):
     patched.forward = own = lambda x: functional.linear(x, patched.weight)
     module = nn.Sequential(Doubled(WIDE, WIDE), patched, nn.Linear(WIDE, 128), nn.Linear(128, 10))
     with fast_layers(module):
-        module(torch.randn(8, WIDE))
+        module(torch.randn(ROWS, WIDE))
     assert not kernel_calls
     assert patched.forward is own
 
 
+@pytest.mark.parametrize(("rows", "inputs", "outputs"), [(10, 784, 200), (4, 512, 512), (1, 2048, 4096)])
+def test_a_small_batch_takes_the_ordinary_path(rows, inputs, outputs, kernel_calls):
+    linear(torch.ones(rows, inputs), torch.ones(outputs, inputs))
+    assert not kernel_calls
+
+
 def test_no_trace_is_left_in_the_module_its_copies_or_torch(kernel_calls):
-    module, x = nn.Sequential(nn.Linear(WIDE, WIDE)), torch.randn(8, WIDE)
+    module, x = nn.Sequential(nn.Linear(WIDE, WIDE)), torch.randn(ROWS, WIDE)
     before = set(vars(module[0]))
     with fast_layers(module):
         functional.linear(x, module[0].weight)
@@ -156,7 +162,7 @@ def test_no_trace_is_left_in_the_module_its_copies_or_torch(kernel_calls):
         assert torch.equal(duplicate(x)[0], duplicate[0].bias)
         assert not kernel_calls
         module(x)
-    assert kernel_calls == [(16, WIDE, WIDE)]
+    assert kernel_calls == [(ROWS, WIDE, WIDE)]
     assert b"fedgen" not in pickled
     assert set(vars(module[0])) == before
 
@@ -182,7 +188,7 @@ def with_lora_of_peft(module):
 @pytest.mark.transformers
 @pytest.mark.parametrize("adapt", [lambda module: module, with_our_lora, with_lora_of_peft])
 def test_conv1d_and_adapted_layers_take_the_kernel(adapt, kernel_calls):
-    module, ids = adapt(gpt2()), torch.randint(50, (2, 8))
+    module, ids = adapt(gpt2()), torch.randint(50, (2, 16))
     trained = [each for each in module.parameters() if each.requires_grad]
     expected = outputs_and_gradients(lambda ids: module(ids).logits.clone(), ids, *trained)
     with fast_layers(module):
