@@ -89,7 +89,6 @@ WORKLOADS = {
     "embedding": Workload("DINOv2, embedding", DINO, "images", task="embedding", batch_size=16, steps=2),
     "smollm": Workload("SmolLM2, LoRA, GSM8K, batches of 2", SMOLLM, "gsm8k", QV, batch_size=2, steps=1),
     "smollm_spsa": Workload("SmolLM2, SPSA, the same", SMOLLM, "gsm8k", QV, task="spsa", batch_size=2, steps=1),
-    "distilbert": Workload("DistilBERT, SST-2", DISTILBERT, "sst2", steps=3),
 }
 
 
