@@ -30,12 +30,19 @@ def test_bf16_keeps_vmap_where_it_works(tiny: Tiny) -> None:
     assert Federation(tiny(model={"name": "mlp"}, training={"precision": "bf16"})).engine == "vmap"
 
 
-@pytest.mark.parametrize(
-    "tables", [{"training": {"engine": "vmap"}}, {"privacy": {"epsilon": 8.0, "unit": "sample"}}], ids=str
-)
-def test_settings_that_need_vmap_are_refused_before_bf16_fails(tables: dict[str, Any], tiny: Tiny) -> None:
+DP_SGD = {"epsilon": 8.0, "unit": "sample"}
+
+
+@pytest.mark.parametrize("privacy", [{}, DP_SGD], ids=["plain", "DP-SGD"])
+def test_vmap_is_refused_before_bf16_fails(privacy: dict[str, Any], tiny: Tiny) -> None:
     with pytest.raises(SettingError, match='precision = "bf16"'):
-        Federation(tiny(model=LAYER_NORM, **tables).replace(training={"precision": "bf16"}))
+        Federation(tiny(model=LAYER_NORM, privacy=privacy, training={"engine": "vmap", "precision": "bf16"}))
+
+
+def test_dp_sgd_takes_a_pass_per_sample_where_vmap_fails_in_bf16(tiny: Tiny, run_in: Run) -> None:
+    experiment = tiny(model=LAYER_NORM, privacy=DP_SGD, training={"precision": "bf16"}, federation={"rounds": 1})
+    assert Federation(experiment).engine == "sequential"
+    assert run_in(experiment).records[-1].clients.admitted == 4
 
 
 @pytest.mark.extra

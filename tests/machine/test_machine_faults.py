@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from fedgen import machine_faults as faults
 from fedgen.clients.project import files
-from fedgen.machine import faults
 
 
 def test_a_file_of_the_projects_copy_is_reported_and_excused_by_the_drivers_name(tmp_path, monkeypatch):

@@ -9,13 +9,18 @@ from fedgen.federation import Federation
 from fedgen.spsa.perturbed_losses import ModuleProbe
 
 
+def loss_in_passes(federation, x, y):
+    probe = ModuleProbe(federation.learner.trainer)
+    return probe._compute_batch_loss(probe._split(x, y))
+
+
 def test_a_micro_batch_whose_samples_all_have_weight_zero_adds_nothing(tiny):
     federation = Federation(tiny(training={"method": "spsa", "steps": None, "micro_batch_size": 2}))
     model, x, y = federation.learner.model, federation.dataset.x[:4], torch.tensor([0, 0, 1, 2])
     vars(model)["objectives"] = (replace(model.objectives[0], weigh=lambda y: y),)
     with torch.no_grad():
         whole = float(model.batch_loss(model.scratch, x, y))
-        assert ModuleProbe(federation.learner.trainer)._compute_batch_loss(x, y) == pytest.approx(whole)
+        assert loss_in_passes(federation, x, y) == pytest.approx(whole)
 
 
 @pytest.mark.parametrize("weigh", [None, lambda y: y + 1], ids=["mean", "weighted"])
@@ -27,5 +32,5 @@ def test_micro_batches_give_the_loss_of_the_whole_batch(weigh, tiny):
     with torch.no_grad():
         whole = float(model.batch_loss(model.scratch, x, y))
         model.scratch.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
-        assert ModuleProbe(federation.learner.trainer)._compute_batch_loss(x, y) == pytest.approx(whole)
+        assert loss_in_passes(federation, x, y) == pytest.approx(whole)
     assert (federation.engine, sizes) == ("sequential", [5, 5, 5, 1])
