@@ -65,6 +65,7 @@ def test_folder_of_a_completed_run(tmp_path: Path) -> None:
         file_names.NETWORK,
         file_names.MAIN,
         file_names.COLUMNS,
+        file_names.MERGED,
         file_names.PRIVACY,
         file_names.SITES,
         file_names.LINKS,
