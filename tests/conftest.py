@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -213,8 +214,10 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup() -> Generator[None]:
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
     """Seed the fixtures, with a seed that tests do not choose themselves."""
+    if item.get_closest_marker("transformers") and find_spec("transformers") is None:
+        pytest.skip('pip install ".[hub]" runs this test')
     with seeded_randomness(1_000_001):
         yield
 
