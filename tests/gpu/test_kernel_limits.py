@@ -38,7 +38,7 @@ def test_dp_sgd_is_tried_in_the_precision_of_the_run():
     layer = nn.TransformerEncoderLayer(4, 2, 4, 0.0, batch_first=True)
     model = {"name": nn.Sequential(nn.Unflatten(1, (2, 4)), layer, nn.Flatten(), nn.Linear(8, 2))}
     with pytest.raises(SettingError, match=r"training\.precision"):
-        Federation(custom(model=model, training=BF16, privacy={"unit": "sample", "epsilon": 8.0}))
+        Federation(custom(model=model, training=BF16 | {"engine": "vmap"}, privacy={"unit": "sample", "epsilon": 8.0}))
 
 
 WITH_CUDNN = """
