@@ -59,7 +59,8 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("model", "model.output_kind, aggregated_tensors, head", "federation.defaults.resolve_auto:with_findings"),
     ("model", "gossip.consensus_step", "federation.defaults.consensus_step:with_consensus_step"),
     ("model", "training.block, engine, epochs, keep_optimizer; aggregation.slice, weights; "
-              "federation.cohort, evaluate_every; runtime.data_dir", "federation.defaults.resolve_auto:with_sizes"),
+              "federation.cohort, evaluate_every; runtime.data_dir",
+     "federation.defaults.resolve_auto:resolve_remaining"),
 
     ("method", "training.method, optimizer", "federation.defaults.resolve_auto:resolve_method_parameters"),
     ("method", "aggregation.f", "federation.defaults.byzantine_bound:with_byzantine_bound"),

@@ -25,7 +25,7 @@ def for_debugging(experiment: Experiment) -> Experiment:
         raise SettingError("--debug runs in one process, and with runtime.sites the sites train; simulate them instead")
     if experiment.privacy.per_sample:
         raise SettingError(
-            '--debug makes no trials, and privacy.unit = "sample" needs one of the model; debug without [privacy]'
+            '--debug skips the check of the model that privacy.unit = "sample" needs; debug without [privacy]'
         )
     if registry.declared_class("method", experiment.training.method.name).traits.own_server:
         raise SettingError(

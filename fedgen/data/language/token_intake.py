@@ -98,7 +98,8 @@ class TokenInputReader(TextInputReader):
     def texts_in(self, x: Array) -> list[Array]:
         """Return the tokens of each sample of x[s, ...], without the padding."""
         rows = x[:, 0] if x.ndim == 3 else x
-        return [np.maximum(row, ~row)[: len(row) - count_trailing(row, self.padding)] for row in rows]
+        texts = (row[: len(row) - count_trailing(row, self.padding)] for row in rows)
+        return [np.where(text < 0, self.padding, text) for text in texts]  # see `TextForm.padding`
 
     def _with_tokens(self, raw: RawSamples) -> RawSamples:
         if not (self.lists_tokens and self.tokenizer):

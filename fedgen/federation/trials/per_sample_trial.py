@@ -20,10 +20,12 @@ from fedgen.training.engines.stacking_trial import draws_randomly, training_loss
 def per_sample_engine(setting: str, model: Model, dataset: Dataset, precision: str) -> str:
     """Return "vmap" or "sequential". Raises SettingError if a sample could act on more than its own gradient."""
     x, y = first_samples(dataset, model)
-    with unfused_attention():
-        why_not_vmap = "it was not asked for" if setting == "sequential" else vmap_fails(model, x, y, precision)
-    if not why_not_vmap:
-        return "vmap"
+    why_not_vmap = ""
+    if setting != "sequential":
+        with unfused_attention():
+            why_not_vmap = vmap_fails(model, x, y, precision)
+        if not why_not_vmap:
+            return "vmap"
     # The mean over a sample's tokens or pixels is a loss of its own. A weight of its class would cancel out.
     has_weighted_classes = getattr(model.loss, "weigh_batch", None) and y.dim() == 1
     if reason := shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _find_leak(model, x, y)):

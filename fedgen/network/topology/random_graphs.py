@@ -20,7 +20,9 @@ from fedgen.registry import register
 class KRegular(RandomTopology):
     """A random graph in which every peer has the same number of neighbours; degree * N must be even."""
 
-    degree: Annotated[int, Field(ge=1, description="neighbours per peer; by default all, if fewer")] = 4
+    degree: Annotated[
+        int, Field(ge=1, description="neighbours per peer; the default joins all of two to four peers")
+    ] = 4
 
     display_name = "k-regular"
 
