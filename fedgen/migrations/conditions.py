@@ -203,6 +203,12 @@ def has_start_weights(tables: Tables) -> bool:
     return bool(get(tables, "model.weights"))
 
 
+def decides_scaling_of_weights(tables: Tables) -> bool:
+    """Return whether a run from `model.weights` has a value for the scaling that does not ask for theirs."""
+    values = [get(tables, f"data.{key}", False) for key in ("standardise", "standardise_targets")]
+    return has_start_weights(tables) and any(value in (False, True, "auto") for value in values)
+
+
 def selects_by_size(tables: Tables) -> bool:
     return bool(get(tables, "federation.selection.name") == "by_size")
 

@@ -180,6 +180,7 @@ HISTORY: tuple[SettingChange, ...] = (
     Since("0.10", "dataset.encoding", of=("chat", "corpus", "table", *LABELLED_TEXTS), before=None),
     Since("0.10", "byzantine.acts_on", before="model"),
     # 0.11
+    Historical("0.11", "model.weights_reading", before=0, where=conditions.decides_scaling_of_weights),
     DefaultChanged("0.11", "dataset.reading", of=LABELLED_TEXTS, before=5, where=conditions.may_read_parquet),
     DefaultChanged(
         "0.11", "dataset.reading", of=("table",), before=7, where=conditions.chooses_categories_or_may_read_parquet

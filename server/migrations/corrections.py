@@ -28,6 +28,7 @@ from fedgen.migrations.conditions import (
 from fedgen.migrations.retired import RETIRED, RetiredSwitch, retired_in_use
 from fedgen.server.store.file_names import CLIENT_TESTS, COLUMNS, PARTITION, PREPARATION
 from fedgen.server.store.old_formats import has_merged_categories
+from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
@@ -138,6 +139,25 @@ def _may_lack_default_scaling(run: StoredRun) -> bool:
     was_exempt = is_declared or get(tables, "privacy.sums") == "secure" or _has_any(run, "training", "compute_loss")
     is_unscaled = reads_table(tables) and may_standardise_inputs(tables) and not _has_any(run, "data", "standardise")
     return run.version >= (0, 10) and was_exempt and is_unscaled
+
+
+def _has_other_scaling_than_weights(run: StoredRun) -> bool:
+    """Return whether the run or export in `model.weights` is still there, and scaled otherwise than this run."""
+    if not (weights := get(run.config, "model.weights")):
+        return False
+    try:
+        start = locate(Path.cwd(), weights, "model.weights")
+        earlier = read_object((start if start.is_dir() else start.parent) / PREPARATION)
+    except (SettingError, OSError):
+        return False
+    own = run.contents(PREPARATION)
+    has_norm = get(run.config, "data.dataset.norm") not in (None, "none")  # whose factor each run computes itself
+    has_same_inputs = get(earlier, "shape") == get(own, "shape") and not has_norm
+    has_same_head = all(get(earlier, key) == get(own, key) for key in ("targets.kind", "targets.outputs"))
+    return bool(
+        (has_same_inputs and get(earlier, "scaling") not in (None, get(own, "scaling")))
+        or (has_same_head and get(earlier, "targets.scaling") and not get(own, "targets.scaling"))
+    )
 
 
 def _uses_bfloat16(run: StoredRun) -> bool:
@@ -668,6 +688,12 @@ CORRECTIONS: tuple[Correction, ...] = (
         "default_scaling",
         "secure sums, privacy or training.compute_loss switched off the default scaling of a table",
         _may_lack_default_scaling,
+        is_kept=True,
+    ),
+    Correction(
+        "scaling_of_weights",
+        "the run did not take the scaling of model.weights, and so began as another function",
+        _has_other_scaling_than_weights,
         is_kept=True,
     ),
     RECORDS_BY_POSITION,

@@ -29,6 +29,12 @@ CASES = {
         "model": {**SQUARES, "weights": "prices", "trained": "head"},
         "training": {"optimizer": {"lr": 0.03}},
     },
+    "unscaled": {
+        "label": "dear",
+        "data": {"standardise": False},
+        "model": {"weights": "classes", "trained": "head"},
+        "training": {"optimizer": {"lr": 1e-5}},
+    },
     "secure": {"label": "dear", "privacy": {"sums": "secure"}},
 }
 STUDIES = {

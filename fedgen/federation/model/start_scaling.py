@@ -33,10 +33,10 @@ class Rescaling:
         carried = dataset.model_scaling
         run = Scalings(dataset.scaling, dataset.target_scaling) | carried
         has_norm = dataset.scaling is not None and not dataset.is_standardised  # which each run computes for its data
-        # Foreign weights are for the data as the user has scaled them. Those of earlier versions stay as they were
-        # where a stored run needs them again: as frozen layers, or as the start of its log.
-        is_overwritten = section.trained.name == "all" and has_gradients
-        is_known = start.numbers is not None and (start.is_in_file or is_overwritten)
+        # A site builds frozen layers and the start of a log from the file of the weights, without its folder.
+        sites_need_file = experiment.cross_silo and not (section.trained.name == "all" and has_gradients)
+        is_recorded = start.is_in_file if sites_need_file else start.numbers is not None
+        is_known = is_recorded and section.weights_reading > 0  # other weights are for the data as they are scaled now
         is_dense = section.name in DENSE_MODELS
         inputs = targets = None
         if start.folded.inputs or (is_dense and (is_known or carried.inputs) and not has_norm):

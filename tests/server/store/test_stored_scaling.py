@@ -78,6 +78,36 @@ def test_a_new_run_starts_as_the_stored_function(start, data, home):
     assert_gives(fedgen.run(experiment, home / "new", progress=False).model(), case)
 
 
+@pytest.mark.parametrize("written", [False, True])
+@pytest.mark.parametrize(
+    "tables",
+    [{"model": {"trained": "head"}}, {"training": {"method": "spsa"}}, {}],
+    ids=["frozen", "spsa", "all"],
+)
+def test_written_settings_keep_the_stored_function_on_other_rows(tables, written, home):
+    lines = (home / "data" / "houses.csv").read_text().splitlines()
+    small = [line for line in lines[1:] if float(line.split(",")[0]) < 125]
+    (home / "data" / "houses.csv").write_text("\n".join([lines[0], *small]))
+    data = {"standardise": written, "standardise_targets": written}
+    experiment = experiment_of(home, "prices", rounds=1).replace(model={"weights": "prices"}, data=data)
+    experiment = experiment.replace(training={"optimizer": {"lr": 1e-20}}).replace(**tables)
+    assert_gives(fedgen.run(experiment, home / "new", progress=False).model(), "prices")
+
+
+def test_a_run_from_stored_weights_improves_on_them_at_their_rate_if_the_scaling_is_written_false(home):
+    data = {"standardise": False, "standardise_targets": False}
+    experiment = experiment_of(home, "prices").replace(model={"weights": "prices"}, data=data)
+    result = fedgen.run(experiment, home / "new", progress=False)
+    assert result.metrics["r_squared"] > fedgen.Result.open(home / "prices").metrics["r_squared"] + 0.1
+
+
+def test_a_stored_run_that_ignored_the_scaling_of_its_weights_warns_of_that(home):
+    experiment = experiment_of(home, "unscaled", rounds=7)
+    resumed = fedgen.run(experiment, home / "unscaled", resume=True, progress=False)
+    assert "did not take the scaling of model.weights" in " ".join(resumed.warnings)
+    assert "model.weights" not in " ".join(fedgen.resume(home / "continued", rounds=7, progress=False).warnings)
+
+
 @pytest.mark.extra
 @pytest.mark.parametrize(("case", "standardise"), [("default_rate", "model"), ("own_loss", False)])
 def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
