@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import dis
 import inspect
 from collections.abc import Iterator, Mapping
-from types import CodeType
+from types import CellType, CodeType
 
 _TRAITS = ("gradients", "in_turns", "once", "replicated", "running_mean", "suggested")
 
@@ -54,6 +55,8 @@ REMOVED_HOOKS: Mapping[str, Mapping[str, str]] = {
 _INNER_CODE = ("__wrapped__", "fget", "func")
 """The attributes in which decorators and properties keep their function."""
 
+_READS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+
 
 def find_removed_hooks(component: type) -> Iterator[str]:
     """Describe each removed hook that a component's custom classes define without its successor, and never use."""
@@ -70,17 +73,23 @@ def find_removed_hooks(component: type) -> Iterator[str]:
             is_used = any(old in _names_used_by(member) for name, member in members if name != old)
             is_method_instead_of_flag = old in _TRAITS and inspect.isfunction(defined[old])
             if not is_used and not is_method_instead_of_flag:
-                yield f"defines {old!r}, which fedgen no longer reads (define {new!r} instead)"
+                yield f"defines {old!r}, which fedgen no longer reads (define {new!r}, or rename your own helper)"
 
 
-def _names_used_by(member: object) -> Iterator[str]:
-    """Yield the attributes and globals that a method or property names, also in its inner functions."""
-    inner: list[object]
-    if isinstance(member, CodeType):
-        yield from member.co_names
-        inner = [each for each in member.co_consts if isinstance(each, CodeType)]
-    else:
-        inner = [each for name in _INNER_CODE if inspect.isroutine(each := getattr(member, name, None))]
-        inner += [member.__code__] if inspect.isfunction(member) else []
-    for each in inner:
-        yield from _names_used_by(each)
+def _names_used_by(member: object) -> set[str]:
+    """Return the attributes that a method or property reads, and its strings, which `getattr` may take."""
+    names: set[str] = set()
+    pending, seen = [member], set[int]()
+    while pending:
+        if id(current := pending.pop()) in seen:
+            continue
+        seen.add(id(current))
+        if isinstance(current, CodeType):
+            names |= {each.argval for each in dis.get_instructions(current) if each.opname in _READS_ATTRIBUTE}
+            names |= {each for each in current.co_consts if isinstance(each, str)}
+            pending += [each for each in current.co_consts if isinstance(each, CodeType)]
+        elif inspect.isfunction(current):
+            enclosed = [cell.cell_contents for cell in current.__closure__ or () if cell != CellType()]  # not empty
+            pending += [current.__code__, *filter(inspect.isfunction, enclosed)]
+        pending += [each for name in _INNER_CODE if inspect.isfunction(each := getattr(current, name, None))]
+    return names

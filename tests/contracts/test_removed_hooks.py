@@ -83,9 +83,39 @@ class UsesUnderDecorator(Mixing):
         return cls().mix(2 * rows)
 
 
+def counted(function):
+    def call(*arguments):
+        call.count += 1
+        return function(*arguments)
+
+    call.count = 0
+    return call
+
+
+class UsesUnderPlainDecorator(Mixing):
+    @counted
+    def twice(self, rows):
+        return self.mix(2 * rows)
+
+
+class UsesByName(Mixing):
+    def twice(self, rows, step=None):
+        return getattr(self, step or "mix")(2 * rows)
+
+
+def deltas(rows):
+    return rows - rows[0]
+
+
+class CallsFunctionOfSameName(SendsDeltas):
+    def differences(self, rows):
+        return deltas(rows)
+
+
 @pytest.mark.parametrize(
     ("tables", "names"),
     [
+        ({"aggregation": {"rule": CallsFunctionOfSameName}}, "'deltas'.*'sends_change'"),
         ({"aggregation": {"rule": Mixing}}, "'mix'.*'batched'"),
         ({"byzantine": {"attack": Forging, "clients": 1}}, "'forge'.*'forger'"),
         ({"aggregation": {"rule": SendsDeltas}}, "'deltas'.*'sends_change'"),
@@ -98,7 +128,18 @@ def test_a_removed_hook_is_refused_with_its_successor(tables, names, tiny):
 
 
 @pytest.mark.parametrize(
-    "component", [Upgraded, WithParameter, WithHelper, Medoid, UsesInheritedHelper, UsesInProperty, UsesUnderDecorator]
+    "component",
+    [
+        Upgraded,
+        WithParameter,
+        WithHelper,
+        Medoid,
+        UsesInheritedHelper,
+        UsesInProperty,
+        UsesUnderDecorator,
+        UsesUnderPlainDecorator,
+        UsesByName,
+    ],
 )
 def test_a_successor_a_parameter_and_a_helper_are_accepted(component):
     assert not [*find_removed_hooks(component)]
