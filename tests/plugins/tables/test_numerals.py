@@ -48,11 +48,21 @@ def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], mark
     assert [*map(float, plain_numbers(table, columns, ReadingHints([""])).columns["count"])] == numbers
 
 
-@given(st.lists(st.text("0123456789.,' e-+%kg", max_size=12), min_size=1, max_size=5))
+CELLS = st.text("0123456789.,' e-+%kg", max_size=12) | st.from_regex(
+    r"-?[1-9][0-9]{0,2}([.,'][0-9]{1,3}){0,2}( kg)?", fullmatch=True
+)
+
+
+def digits_of(cell: str) -> str:
+    return re.sub(r"\D", "", cell).strip("0")
+
+
+@given(st.lists(CELLS, min_size=1, max_size=5))
 @settings(max_examples=100)
 def test_any_column_is_parsed_or_left_unchanged(cells: list[str]) -> None:
     table = CellTable({"size": cells}, [(Path("t.csv"), row) for row in range(len(cells))])
     with suppress(SettingError):  # an ambiguous decimal mark, or mixed units
         parsed = plain_numbers(table, ["size"], ReadingHints([""])).columns["size"]
         for cell, result in zip(cells, parsed, strict=True):
-            assert result == cell or (number(result) and re.search(r"\d", cell))
+            assert result == cell or (number(result) and digits_of(result) == digits_of(cell))
+        assert list(parsed) == cells or all(number(result) for result in parsed if result.strip())
