@@ -32,6 +32,12 @@ OTHER = "other"
 STEP_TOLERANCE = 1e-6
 """The share of a declared step by which a number may miss its grid."""
 
+TIME_TOLERANCE_S = 0.5
+"""The same for a time, in seconds."""
+
+DAY_TOLERANCE = 1e-4
+"""The share of a day by which the rounding of a date in years may fall short of midnight."""
+
 
 @dataclass(frozen=True)
 class CodedColumn:
@@ -230,7 +236,8 @@ def _step_if_off_grid(column: DeclaredColumn, value: float) -> str:
         return f"{column.step:.15g} from {column.low or 0:.15g}" if abs(steps - round(steps)) > STEP_TOLERANCE else ""
     minutes = round(column.step * MINUTES[column.unit])
     seconds_off = 60 * minutes * abs(steps - round(steps))
-    return f"{minutes} minutes from {column.range[0] if column.range else '0:00'}" if seconds_off > 0.5 else ""
+    first = column.range[0] if column.range else "0:00"
+    return f"{minutes} minutes from {first}" if seconds_off > TIME_TOLERANCE_S else ""
 
 
 def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
@@ -247,8 +254,8 @@ def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser
             return None, 'declares whole numbers; correct it, or set type = "number"'
         if steps := _step_if_off_grid(column, value):
             return None, f"declares steps of {steps} on; correct it, or remove step"
-        if column.type == "date":  # in years; the time of day is dropped, with a margin for rounding
-            value = round(floor(value * YEAR + 1e-4) / YEAR, 9)
+        if column.type == "date":  # in years; the time of day is dropped
+            value = round(floor(value * YEAR + DAY_TOLERANCE) / YEAR, 9)
         if column.low is None or column.high is None or column.low <= value <= column.high:
             return value, ""
         bounds = " to ".join(each if isinstance(each, str) else f"{each:.15g}" for each in column.range)

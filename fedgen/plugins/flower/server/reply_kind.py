@@ -35,6 +35,12 @@ LEAST_FOR_WEIGHTS = 0.6
 ROUNDING = 1e-4
 """The share of a server step by which it may miss a direction, and still count as following it."""
 
+MODEL_ROUNDINGS = 4
+"""How often a server step may have rounded each weight, which adds to that tolerance."""
+
+SHORTEST_STEP, CLEAR_MISS = 100, 5
+"""In tolerances: the length from which a step is evidence, and by how much it must miss the other direction."""
+
 ASK = 'set training.method.replies = "weights" or "deltas"'
 
 
@@ -164,8 +170,8 @@ def _use_of(before: Array, after: Array, means: Sequence[Array], rate: float = 1
         start = before.ravel().astype(np.float64)
         step = after.ravel() - start
         length = np.linalg.norm(step)
-        tolerance = ROUNDING * length + 4 * np.finfo(before.dtype).eps * np.linalg.norm(start)
-        if not length > 100 * tolerance:  # the step is hardly more than the rounding of the model
+        tolerance = ROUNDING * length + MODEL_ROUNDINGS * np.finfo(before.dtype).eps * np.linalg.norm(start)
+        if not length > SHORTEST_STEP * tolerance:
             return ""
 
         def least_error(directions: list[Array], scaled: bool) -> float:
@@ -176,8 +182,7 @@ def _use_of(before: Array, after: Array, means: Sequence[Array], rate: float = 1
         for scaled in (False, True):
             as_weights = least_error([mean.ravel() - start for mean in means], scaled)
             as_deltas = least_error([mean.ravel() for mean in means], scaled)
-            fits_only_one = min(as_weights, as_deltas) <= tolerance and max(as_weights, as_deltas) > 5 * tolerance
-            if fits_only_one:
+            if min(as_weights, as_deltas) <= tolerance and max(as_weights, as_deltas) > CLEAR_MISS * tolerance:
                 return "weights" if as_weights < as_deltas else "deltas"
     return ""
 
