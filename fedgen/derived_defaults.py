@@ -1,4 +1,4 @@
-"""All defaults that follow from other settings, the data, the model or the method, in the order in which they apply.
+"""The defaults that follow from other settings, the data, the model or the method, in the order in which they apply.
 
 A function gets the settings, and returns them with its keys filled in, unless the user has written these. Its further
 parameters name what it needs of the facts that its stage knows:
@@ -12,6 +12,9 @@ parameters name what it needs of the facts that its stage knows:
     method      `Components`   the experiment    unresolved, method, traits, rule, participants, get_network
 
 Functions are imported on first use, as settings are read without torch. Fixed defaults are in `settings/sections.py`.
+
+Three further steps fill in settings: `Experiment` resolves the cohort once the tables are checked, `pin_revisions`
+asks the Hugging Face Hub before the stage "start", and `for_sites` adapts an experiment to the sites that have joined.
 """
 
 from __future__ import annotations
@@ -44,10 +47,10 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
 
     ("start", "training.device", "federation.defaults.resolve_auto:resolve_device"),
     ("start", "model.trained; gossip.seed_agreement", "federation.defaults.adapter_settings:with_lora_settings"),
-    ("start", "aggregation.rule, wrappers, f", "federation.defaults.auto_rule:expand_auto_rule"),
+    ("start", "aggregation.rule, wrappers, f; training.wrappers", "federation.defaults.auto_rule:expand_auto_rule"),
     ("start", "aggregation.wrappers, f", "federation.defaults.auto_rule:complete_learned_weights"),
     ("start", "training.method", "federation.defaults.exact_diffusion:with_diffusion_defaults"),
-    ("start", "those that the method suggests", "federation.defaults.resolve_auto:apply_suggestions"),
+    ("start", "the method's suggestions; data.dataset.missing", "federation.defaults.resolve_auto:apply_suggestions"),
 
     ("data", "data.split_seed", "federation.defaults.resolve_auto:resolve_split_seed"),
 

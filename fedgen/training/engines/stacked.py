@@ -27,7 +27,7 @@ TOGETHER = 2_000_000
 @register("engine", "stacked")
 @dataclass(frozen=True, kw_only=True)
 class Stacked:
-    """Batched matrix products over the block, for sequences of known layers: the fastest for small models.
+    """Batched matrix products over the block, for sequences of known layers.
 
     While all clients still hold the start row, the forward pass is one product over all their samples.
     """
