@@ -16,7 +16,7 @@ from released_code import call, extract_code
 
 from fedgen import resume
 
-RELEASE = "5be30d8e70c5acb7933ea43575399dadf6254d93"
+RELEASE = "424ba8fc12bdafb89dacf06e4d308d5ccb9cb822"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
