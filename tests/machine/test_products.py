@@ -1,12 +1,16 @@
 """The oneDNN products, which these tests force on any processor, against torch's own."""
 
 import copy
+import os
 import pickle
+import sys
+from importlib import import_module
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from released_code import call, extract_code
 from torch import nn
 from torch.nn import functional
 
@@ -236,3 +240,48 @@ def test_a_run_on_embeddings_of_the_plain_kernel_resumes(has_statistics, tiny, k
     assert not kernel_calls
     assert resume(tmp_path / "run", rounds=3).state == "completed"
     assert kernel_calls, "embeddings of the other kernel are not reused"
+
+
+CACHING = """
+import fedgen
+from torch import nn
+
+
+def encoder():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 2048), nn.Tanh(), nn.Linear(2048, 64))
+
+
+def frozen_body():
+    return nn.Sequential(encoder().requires_grad_(False), nn.Linear(64, 10))
+
+
+def run(kind, folder, data_dir):
+    dataset = {"name": "encoded", "dataset": "digits", "encoder": "caching:encoder"}
+    model = {"name": "caching:frozen_body", "frozen_dropout": False}
+    experiment = fedgen.Experiment(
+        data={"clients": 4, "dataset": dataset if kind == "encoded" else "digits"},
+        model=model if kind == "frozen" else {},
+        federation={"rounds": 2},
+        runtime={"backend": "serial", "data_dir": str(data_dir)},
+        tracking={"report": False},
+    )
+    return fedgen.run(experiment, folder, progress=False)
+"""
+
+
+@pytest.mark.extra
+def test_the_caches_of_0_10_change_no_hash_and_its_runs_resume(kernel_calls, user_module, tmp_path, tmp_path_factory):
+    user_module("caching", CACHING)
+    program = "import caching\nfor kind in 'encoded', 'frozen': caching.run(kind, f'stored {kind}', 'old')"
+    environment = os.environ | {"PYTHONPATH": str(extract_code("424ba8fc", tmp_path_factory))}
+    call(sys.executable, "-c", program, cwd=tmp_path, env=environment)
+    caching = import_module("caching")
+    for kind in "encoded", "frozen":
+        stored = {*(tmp_path / "old" / kind).iterdir()}
+        assert stored
+        hashes = {
+            caching.run(kind, tmp_path / f"{kind} {cache}", tmp_path / cache).sha256 for cache in ("old", "empty")
+        }
+        assert len(hashes) == 1
+        assert {*(tmp_path / "old" / kind).iterdir()} > stored
+        assert resume(tmp_path / f"stored {kind}", rounds=3).state == "completed"
