@@ -19,7 +19,10 @@ from fedgen.models.objectives import ObjectiveDraws, TrainingObjective
 from fedgen.parameters import Array, Tensors
 from fedgen.training.batches import Batches
 from fedgen.training.optimizers import (
+    Adam,
+    AdamW,
     Adjustment,
+    FusedAdam,
     Optimizer,
     Sgd,
     for_objective,
@@ -65,7 +68,12 @@ class OptimizerStep:
 
     def create_state(self, rows: Tensor) -> Tensors:
         """Create the initial optimiser state for rows[n, d], under the names that a task uses."""
-        fresh = self.optimizer.state(rows[:, self.objective.columns])
+        trained = rows[:, self.objective.columns]
+        if type(self.optimizer) in (Adam, AdamW, FusedAdam):  # engines work on a copy, so its zeros need no memory
+            zero = rows.new_zeros(())
+            fresh = {name: zero.expand(like.shape) for name, like in self.optimizer.state(trained.to("meta")).items()}
+        else:
+            fresh = self.optimizer.state(trained)
         return {self.objective.prefix + name: value for name, value in fresh.items()}
 
     def extract_state(self, state: Tensors) -> Tensors:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from torch import Tensor, nn
 from training_tasks import task_of
 
 from fedgen.training.engines.sequential import Sequential
-from fedgen.training.optimizers import Sgd
+from fedgen.training.optimizers import Adam, Sgd
 
 
 def test_the_gradients_of_a_client_that_failed_do_not_reach_the_next_one() -> None:
@@ -25,3 +27,15 @@ def test_the_gradients_of_a_client_that_failed_do_not_reach_the_next_one() -> No
         Sequential().train(task)
     hook.remove()
     assert torch.equal(Sequential().train(task).rows, alone.rows)
+
+
+def test_the_fresh_state_of_adam_is_allocated_once() -> None:
+    task = task_of("mlp", [4], Adam(), 2, (None, 1), 0)
+    (step,) = task.optimizer_steps
+    fresh = step.create_state(task.start)
+    assert {value.untyped_storage().nbytes() for value in fresh.values()} == {4}
+    trained, plain = (
+        Sequential().train(replace(task, optimizer_state=each)) for each in (fresh, Adam().state(task.start))
+    )
+    torch.testing.assert_close(vars(trained), vars(plain), rtol=0, atol=0)
+    assert all(value.is_contiguous() for value in trained.optimizer_state.values())
