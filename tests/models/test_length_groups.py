@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from fedgen import run
 from fedgen.federation import Federation
+from fedgen.federation.trials import probing
 from fedgen.models import chunked_evaluation
 from fedgen.models.base import length_groups
 from fedgen.models.base.length_groups import RowEnds, group_rows
@@ -157,6 +158,23 @@ def test_a_head_on_cached_layers_gets_whole_batches(folder):
     model = Federation(experiment_of(folder, "sentiment", LONG_TEXTS, trained=trained)).learner.model
     assert model.frozen.in_training
     assert not model.ignores_padding
+
+
+@pytest.mark.transformers
+def test_the_frozen_layers_of_an_object_for_chats_are_found_on_a_few_tokens(folder, monkeypatch):
+    import peft
+    import transformers
+
+    trials, find = [], probing.find_cacheable_layers
+    monkeypatch.setattr(probing, "find_cacheable_layers", lambda *given: trials.append(given) or find(*given))
+    module = transformers.AutoModelForCausalLM.from_pretrained(folder / "llama")
+    adapted = peft.get_peft_model(module, peft.LoraConfig(target_modules=["q_proj"]))
+    data = LONG_CHATS | {"tokenizer": str(folder / "llama")}
+    federation = Federation(experiment_of(folder, "llama", data).replace(model={"name": adapted}))
+    ((module, x, *options),) = trials
+    assert x.shape[1] == probing.TRIAL_TOKENS < federation.dataset.x.shape[1]
+    on_whole_rows = find(module, federation.dataset.x[:4], *options).without_cache()
+    assert federation.learner.model.frozen.uncached == on_whole_rows.uncached != ()
 
 
 @pytest.mark.transformers

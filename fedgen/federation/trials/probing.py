@@ -91,6 +91,8 @@ def probe_model(
     module_changes_itself = not model.changes_only_weights
     if module_changes_itself:  # even its frozen layers may then change
         return model, FrozenLayers()
+    if isinstance(model.skeleton, LanguageModel) and model.answers is not None:  # nothing of it will be cached
+        x = x[..., :TRIAL_TOKENS]
     frozen = find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
     if isinstance(model.skeleton, Pretrained):  # as for a model by name; filling the cache costs a pass per sample
         layers = [model.skeleton.get_submodule(call.path) for call in frozen.calls]
