@@ -14,6 +14,7 @@ from fedgen.machine.native.library import missing
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.deployment import Builder, Deployment
+from fedgen.server.run.notes.partial_weights import check_weights_are_whole
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
@@ -39,6 +40,7 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Builder
     if begins:
         check_size(experiment)
         check_has_no_adapter(experiment.model)
+        check_weights_are_whole(experiment.model.weights)
         if experiment.training.engine == "native" and missing():
             raise SettingError(f"training.engine 'native': {missing()}, or use 'auto'")
     federation, deployment = make(experiment), deployment_of(experiment)
