@@ -222,7 +222,7 @@ def with_earlier_defaults(
         if setting.path in chosen or get(written or {}, setting.path) not in (None, "auto", "default"):
             continue
         if setting.path in names and setting.equals(setting.history.default):
-            setting.table[setting.key] = setting.value_if_absent(tables)
+            setting.table[setting.key] = setting.value_if_absent(earlier)  # which may follow from those restored
         for change in setting.history.changed_defaults:
             if setting.name_of(change) in names and setting.has_new_default(change):
                 setting.table[setting.key] = change.before

@@ -18,6 +18,8 @@ from fedgen.settings.choice import name_of
 RULE, BOUND = "aggregation.rule", "aggregation.f"
 INTERVAL, RATE = "federation.evaluate_every", "training.optimizer.lr"
 
+SCALING_KEYS = ("data.standardise", "data.standardise_targets")
+
 EXPANDED_AUTO = "voices"
 
 WRAPPERS = ("aggregation.wrappers", "training.wrappers")
@@ -34,11 +36,15 @@ def automatic_settings(run: StoredRun) -> frozenset[str]:
 
 
 def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
-    """Write a default scaling inside the model as true, as version 0.10 did, whose runs then share a row with these."""
-    for key in ("data.standardise", "data.standardise_targets"):
-        if get(config, key) == "model" and get(_read_written(run), key) == "default":
+    """Write a default scaling as true, whatever it has resolved to, so that runs of all versions share a row."""
+    written = _read_written(run)
+    defaults = [key for key in SCALING_KEYS if get(written, key) == "default"]
+    for key in defaults:
+        if get(config, key) in ("model", "weights"):
             config = put(config, key, True)
-    return config
+    # The readings of `model.weights` differ only under written values. Version 0.10 took `compute_loss` for false.
+    is_read_alike = len(defaults) == len(SCALING_KEYS) and not get(config, "training.compute_loss")
+    return put(config, "model.weights_reading", 1) if is_read_alike else config
 
 
 def _read_written(run: StoredRun) -> Table:

@@ -155,7 +155,7 @@ def _has_other_scaling_than_weights(run: StoredRun) -> bool:
     has_same_inputs = get(earlier, "shape") == get(own, "shape") and not has_norm
     has_same_head = all(get(earlier, key) == get(own, key) for key in ("targets.kind", "targets.outputs"))
     return bool(
-        (has_same_inputs and get(earlier, "scaling") not in (None, get(own, "scaling")))
+        (has_same_inputs and get(earlier, "scaling") != get(own, "scaling"))
         or (has_same_head and get(earlier, "targets.scaling") and not get(own, "targets.scaling"))
     )
 

@@ -40,6 +40,14 @@ CASES = {
 STUDIES = {
     "default_rate": CASES["default_rate"],
     "own_loss": {"label": "dear", "training": {"compute_loss": "stored_loss:compute_loss"}},
+    "unscaled": CASES["unscaled"],
+    "continued": CASES["continued"],
+    "continued_own_loss": {
+        "label": "dear",
+        "model": {"weights": "classes"},
+        "training": {"compute_loss": "stored_loss:compute_loss", "optimizer": {"lr": 1e-5}},
+    },
+    "from_unscaled": {"label": "dear", "model": {"weights": "secure"}, "training": {"optimizer": {"lr": 1e-5}}},
 }
 OWN_LOSS = """import torch
 

@@ -19,6 +19,7 @@ from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import is_file
+from fedgen.migrations.apply_history import complete
 from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.migrations.code_pages import with_code_page
@@ -133,6 +134,8 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
     """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
     experiment = stored_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
+    weights_reading = get(complete(stored.config, imports=False), "model.weights_reading")
+    experiment = with_values(experiment, model={"weights_reading": weights_reading})
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:

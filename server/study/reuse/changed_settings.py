@@ -8,7 +8,8 @@ from fedgen.migrations import apply_history
 from fedgen.migrations.identity import decisive_settings
 from fedgen.migrations.retired import without_retired
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
-from fedgen.server.study.reuse.stored_settings import SCALING_KEYS, nest_settings
+from fedgen.server.compare.requested_settings import SCALING_KEYS
+from fedgen.server.study.reuse.stored_settings import nest_settings
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.text_encoding import without_encoding
 

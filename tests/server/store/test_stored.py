@@ -160,8 +160,8 @@ def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[...,
     (folder / "environment.json").write_text(json.dumps(environment))
     for rounds in (3, 4):
         assert resume(folder, rounds=rounds).rounds == rounds
-        assert "reading = 1" in resolved.read_text()
-    resolved.write_text(resolved.read_text().replace("reading = 1", "reading = 2"))
+        assert ", reading = 1" in resolved.read_text()
+    resolved.write_text(resolved.read_text().replace(", reading = 1", ", reading = 2"))
     with pytest.raises(SettingError, match="has changed"):
         resume(folder, rounds=5)
 

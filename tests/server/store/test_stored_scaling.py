@@ -117,3 +117,23 @@ def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
     added = fedgen.load_experiment(study.runs[1].folder / "resolved.toml")
     assert (added.data.standardise, added.training.optimizer.params["lr"]) == (standardise, 0.1)
     assert len(study.table().rows) == 1
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("case", ["unscaled", "continued", "continued_own_loss", "from_unscaled"])
+def test_a_stored_study_from_earlier_weights_takes_another_seed_in_the_same_row(case, home):
+    (stored,) = (home / f"{case}_study" / "runs").iterdir()
+    study = fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
+    assert study.runs[0].folder == stored
+    assert len(study.table().rows) == 1
+
+
+def test_weights_without_the_frozen_layers_of_their_run_are_refused_with_a_remedy(home):
+    experiment = experiment_of(home, "continued", rounds=1)
+    head = fedgen.run(experiment.replace(model={"save_trained_only": True}), home / "head", progress=False)
+    unchanged = experiment.replace(training={"optimizer": {"lr": 1e-20}})
+    with pytest.raises(fedgen.SettingError, match=r"only the trained tensors.*prices.*fedgen export"):
+        fedgen.run(unchanged.replace(model={"weights": "head"}), home / "refused", progress=False)
+    export = fedgen.export(head.folder, home / "whole")
+    result = fedgen.run(unchanged.replace(model={"weights": str(export)}), home / "new", progress=False)
+    torch.testing.assert_close(result.model()(X), head.model()(X))
