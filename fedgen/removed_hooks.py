@@ -90,6 +90,7 @@ def _names_used_by(member: object) -> set[str]:
             pending += [each for each in current.co_consts if isinstance(each, CodeType)]
         elif inspect.isfunction(current):
             enclosed = [cell.cell_contents for cell in current.__closure__ or () if cell != CellType()]  # not empty
-            pending += [current.__code__, *filter(inspect.isfunction, enclosed)]
-        pending += [each for name in _INNER_CODE if inspect.isfunction(each := getattr(current, name, None))]
+            pending += [current.__code__, *filter(inspect.isroutine, enclosed)]
+        if callable(current) or hasattr(type(current), "__get__"):  # other members are data
+            pending += [each for name in _INNER_CODE if inspect.isroutine(each := getattr(current, name, None))]
     return names

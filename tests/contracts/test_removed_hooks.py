@@ -1,6 +1,7 @@
 """A component that defines a removed hook is refused, and one without a base class still works."""
 
 from dataclasses import dataclass
+from functools import cache
 from pkgutil import resolve_name
 
 import pytest
@@ -98,6 +99,21 @@ class UsesUnderPlainDecorator(Mixing):
         return self.mix(2 * rows)
 
 
+class Options(dict):
+    __getattr__ = dict.__getitem__
+
+
+class UsesUnderCache(Mixing):
+    @classmethod
+    @cache
+    def twice(cls, rows):
+        return cls().mix(2 * rows)
+
+
+class WithOptions(UsesInProperty):
+    options = Options(factor=2)
+
+
 class UsesByName(Mixing):
     def twice(self, rows, step=None):
         return getattr(self, step or "mix")(2 * rows)
@@ -139,6 +155,8 @@ def test_a_removed_hook_is_refused_with_its_successor(tables, names, tiny):
         UsesUnderDecorator,
         UsesUnderPlainDecorator,
         UsesByName,
+        UsesUnderCache,
+        WithOptions,
     ],
 )
 def test_a_successor_a_parameter_and_a_helper_are_accepted(component):
