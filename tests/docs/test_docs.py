@@ -14,6 +14,7 @@ from functools import cache, partial
 from io import StringIO
 from itertools import pairwise
 from pathlib import Path
+from typing import get_args
 
 import forked
 import pytest
@@ -25,6 +26,7 @@ from references import names_of_parts, starter, starter_for
 import fedgen
 from fedgen import registry
 from fedgen.contracts.targets import ORDINARY
+from fedgen.derived_defaults import Stage
 from fedgen.errors import SettingError
 from fedgen.federation.target_checks import target_types
 from fedgen.plugins.tables.declared.schema_file import declaration_of
@@ -399,7 +401,8 @@ def test_table_is_current(document: Path) -> None:
 @pytest.mark.parametrize("call", ["check_federation", "run_round"])
 def test_the_call_chains_of_the_design_name_functions_that_exist(call: str) -> None:
     chain = next(each for each in fences((ROOT / "docs/design.md").read_text(), "text") if call in each.text)
-    for call, file in map(str.split, chain.text.splitlines()):
+    for call, file, *stage in map(str.split, chain.text.splitlines()):
+        assert {*stage} <= {*get_args(Stage)}
         for name in call.split("."):
             assert re.search(rf"\b(def|class) {name}\b", (ROOT / file).read_text()), call
 
