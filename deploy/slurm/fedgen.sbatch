@@ -195,11 +195,11 @@ run=$!
 again=
 trap : TERM
 trap 'again=yes; kill -TERM "$run"' USR1
-code=0
-while kill -0 "$run" 2> /dev/null; do # a signal ends `wait` early
-    code=0
-    wait "$run" || code=$?
+while kill -0 "$run" 2> /dev/null; do # a signal ends `wait` early, with a status of its own
+    wait "$run" || true
 done
+code=0
+wait "$run" || code=$? # bash keeps the status of a process that has ended
 if [ -n "$again" ] && ((code == 130)); then
     # The id of an array's last task is also that of the whole array.
     scontrol requeue "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_JOB_ID:+_$SLURM_ARRAY_TASK_ID}"
