@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run style lint test extras extratest flowertest gputest oldesttest newesttest releasetest tiers reference docs clean
+.PHONY: help setup run style lint test extras extratest gputest oldesttest newesttest releasetest tiers reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -9,8 +9,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 BIN := .venv/bin
 STAMP := .venv/.fedgen-installed
-IS_PYTHON := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null
-PYTHON ?= $(shell for p in python3.11 python3 python3.14 python3.13 python3.12; do $$p $(IS_PYTHON) && echo $$p && break; done)
+# Ray has no build for Python 3.15.
+IS_PYTHON := -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null
+PYTHON ?= $(shell for p in python3.14 python3; do $$p $(IS_PYTHON) && echo $$p && break; done)
 
 # Compiles on all cores, where pip would use one, and skips test suites and Ray's unused libraries.
 COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/(data|rllib|serve|train|tune))/'
@@ -34,14 +35,14 @@ ALIVE = while sleep $(EVERY) > /dev/null 2>&1 && kill -0 $$$$ 2> /dev/null; do \
 help: ## explain the targets (a bare make)
 	@echo "fedgen: make TARGET [VARIABLE=value]"
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, NEWEST"
+	@echo "Variables: PYTHON=path of the Python 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, NEWEST"
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
 
 $(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/machine/native/*.[ch])
 	@$(or $(PYTHON),false) $(IS_PYTHON) || { \
-	  echo "fedgen needs Python 3.11 to 3.14, and did not find it as $(or $(PYTHON),python3)." \
-	    "Install it (Debian: apt install python3 python3-venv), or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python" >&2; \
+	  echo "fedgen needs Python 3.14, and did not find it as $(or $(PYTHON),python3)." \
+	    "Install it (uv python install 3.14), or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python" >&2; \
 	  exit 1; }
 	$(PYTHON) -m venv .venv
 	@echo "Installing fedgen and what it needs into .venv: a few minutes the first time."
@@ -103,42 +104,26 @@ $(JOBS)/.installed: $(STAMP)
 	$(COMPILE) $(JOBS)/lib || true
 	@touch $@
 
-# constraints.txt has the oldest supported flwr. The tests of apps and one run of sites are repeated with the newest.
-FLOWER := .venv/flower
-$(FLOWER)/.installed: $(STAMP)
-	$(LAYERED)
-	$(FLOWER)/bin/pip install -qq --disable-pip-version-check --no-deps flwr==1.42.0
-	@touch $@
-
 MARKERS := (extra or slow or cluster or notebook or prometheus or site or track or transformers or triton) \
   and not (container or gpu or install or slurm)
 
-extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
-
-flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites with the newest supported flwr
-	$(FLOWER)/bin/python -m pytest -m 'not slow and not ray' -k 'not example' tests/plugins/flower tests/plugins/sites/superlink/test_envelope.py
-	$(FLOWER)/bin/python -m pytest -m 'not participants' tests/plugins/sites/superlink/test_superlink.py
+extras: $(EXTRAS)/.installed $(JOBS)/.installed
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
 	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(or $(RELEASE),$(if $(SLOW),,--short))
 
-# The CUDA build of torch, 5.6 GB, hides that of .venv. It gets NVIDIA's libraries before it sees any others.
+# Only the GPU tests have torchvision, so that all others show it to be optional.
 GPU := .venv/gpu
-$(GPU)/.torch: constraints.txt
-	$(PYTHON) -m venv --clear $(@D)
-	$(WITHOUT_TORCH) > $(GPU)/constraints.txt
-	$(GPU)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(GPU)/constraints.txt \
-	  torch==2.14.1 torchvision==0.29.1
-	@touch $@
-
-$(GPU)/.installed: $(GPU)/.torch $(EXTRAS)/.installed
+$(GPU)/.installed: $(EXTRAS)/.installed
+	$(LAYERED)
 	$(call SEE_PACKAGES_OF,$(EXTRAS)/bin)
+	$(GPU)/bin/pip install -qq --disable-pip-version-check --no-deps torchvision==0.29.2
 	@touch $@
 
 HAS_GPU := python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'
 
-gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU tests, on emulated GPUs if there are none
+gputest: $(GPU)/.installed ## run the GPU tests, on emulated GPUs if there are none; needs a CUDA build of torch
 	$(FOLDERS) export PATH="$$PWD/$(GPU)/bin:$$PATH" && \
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))' $(RELEASE)
@@ -160,9 +145,9 @@ define TEST_WITH
 	  -m 'transformers and not (cluster or container or gpu or install or slurm)' --short
 endef
 
-# Ray 2.52 does not wait for the processes that it ends.
-oldesttest: setup ## run the quick tests and those of the extra hub with Python 3.11 and the lowest versions that pyproject.toml allows
-	$(call TEST_WITH,3.11,lowest-direct,-W ignore:subprocess:ResourceWarning)
+# Older versions of Ray do not wait for the processes that they end.
+oldesttest: setup ## run the quick tests and those of the extra hub with the lowest versions that pyproject.toml allows
+	$(call TEST_WITH,3.14,lowest-direct,-W ignore:subprocess:ResourceWarning)
 
 newesttest: setup ## run the quick tests and those of the extra hub with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)

@@ -22,5 +22,5 @@ setup(
     packages=sorted({*FOLDERS, *SUBPACKAGES}),
     package_dir=FOLDERS,
     ext_modules=[KERNELS],
-    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+    options={"bdist_wheel": {"py_limited_api": "cp314"}},
 )

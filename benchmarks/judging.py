@@ -25,7 +25,7 @@ IMAGES = 150
 def measure(side: int, encoder: nn.Module | None) -> float:
     """Return the CPU seconds of a whole run."""
     x = nn.functional.interpolate(torch.rand(IMAGES * 4 // 3, 3, 8, 8), side, mode="bilinear")
-    train, test = map(TensorDataset, x.split(IMAGES), (torch.arange(len(x)) % 3).split(IMAGES))
+    train, test = map(TensorDataset, x.split(IMAGES), (torch.arange(len(x)) % 3).split(IMAGES), strict=True)
     generator = nn.Sequential(nn.ConvTranspose2d(8, 3, 8), nn.Upsample(side), nn.Sigmoid())
     discriminator = nn.Sequential(nn.AdaptiveAvgPool2d(8), nn.Conv2d(3, 1, 8))
     experiment = Experiment(

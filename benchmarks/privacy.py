@@ -13,7 +13,6 @@ import json
 import subprocess
 from collections.abc import Callable
 from time import process_time
-from typing import TypeVar
 
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -23,8 +22,6 @@ from fedgen import Experiment
 from fedgen.contracts import PrivacyCost
 from fedgen.plugins.sites.client.masks import Participant, SumParameters, unmask_sum
 from fedgen.privacy.accountant import compose_epsilon
-
-Result = TypeVar("Result")
 
 SUMS = ((3, 100_000), (10, 100_000), (30, 100_000), (10, 10_000_000))
 """(participants, numbers of an update)"""
@@ -43,7 +40,7 @@ print(json.dumps([epsilon, time.process_time() - began]))
 """
 
 
-def timed(work: Callable[[], Result]) -> tuple[Result, float]:
+def timed[Result](work: Callable[[], Result]) -> tuple[Result, float]:
     began = process_time()
     return work(), process_time() - began
 

@@ -6,7 +6,7 @@ These are models, states and memories. Client numbers, weights and observations 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,8 +20,6 @@ from fedgen.clients.gossip.training import Messages
 from fedgen.clients.remote_tensors import Remote
 from fedgen.contracts import Broadcast
 from fedgen.machine.device import HOST
-
-Record = TypeVar("Record")
 
 ON_DEVICE: dict[type, tuple[str, ...]] = {
     Broadcast: ("start", "tensors"),
@@ -47,7 +45,7 @@ def place_inputs(shared: Any, item: Any, device: torch.device) -> tuple[Any, Any
     return with_leaves(inputs, tuple(ON_DEVICE), lambda record: upload(record, device))
 
 
-def upload(record: Record, device: torch.device) -> Record:
+def upload[Record](record: Record, device: torch.device) -> Record:
     """Move a record's tensors to the device; of the records in `ON_DEVICE`, only those of the listed fields."""
 
     def move_leaf(leaf: Any) -> Any:

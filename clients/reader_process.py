@@ -14,6 +14,7 @@ import signal
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import cached_property
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, Protocol
 
@@ -21,7 +22,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, Uncollated
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.objects import leaving_objects_out
@@ -95,10 +95,10 @@ def _shared_storage(size: int) -> torch.UntypedStorage:
     file = memory_file()
     try:
         os.ftruncate(file, size)
-        storage = torch.UntypedStorage._new_shared_fd_cpu(file, size)  # type: ignore[attr-defined]
+        shared: torch.UntypedStorage = torch.UntypedStorage._new_shared_fd_cpu(file, size)  # type: ignore[attr-defined]
     finally:
         os.close(file)
-    return storage
+    return shared
 
 
 def read_afresh(source: Source, numbers: Sequence[int] = (0,)) -> None:
@@ -217,7 +217,7 @@ class RequestedSamples(Dataset[Any]):
             training = self._experiment.training
             prepare_process(training.threads, training.device, training.precision, training.deterministic)
 
-    @lazy_property
+    @cached_property
     def _collate(self) -> Callable[[Any], object] | None:
         return load_function("data.collate", self._experiment.data.collate, "samples")
 

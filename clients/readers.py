@@ -174,7 +174,7 @@ class ParallelReaders(Readers):
             return
         upcoming, waiting = self._queue.upcoming, self._queue.waiting
         first = next((at for at, each in enumerate(upcoming) if self._are_equal(each, wanted[0])), len(upcoming))
-        known = sum(takewhile(bool, map(self._are_equal, upcoming[first:], wanted)))
+        known = sum(takewhile(bool, map(self._are_equal, upcoming[first:], wanted, strict=False)))
         if known == len(wanted):
             return
         for _ in range(min(len(waiting), len(upcoming) - first - known) if known else len(waiting)):

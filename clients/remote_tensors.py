@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 import torch
 from torch import Tensor
@@ -19,8 +19,6 @@ from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
-
-Record = TypeVar("Record")
 
 Fetch = Callable[[RemoteRef[Any]], Any]
 """Copies a remote value into this process; see `Pool.fetch`."""
@@ -43,19 +41,19 @@ class TensorRecipe:
     arguments: tuple[Any, ...]
 
 
-def portable(record: Record) -> Record:
+def portable[Record](record: Record) -> Record:
     """Replace each remote tensor of a record by a `TensorRecipe`, to send it to a worker."""
     return with_leaves(record, Remote, lambda tensor: tensor.defer())
 
 
-def resolve_remote(record: Record, components: Components) -> Record:
+def resolve_remote[Record](record: Record, components: Components) -> Record:
     """Undo `portable` on a worker."""
     return with_leaves(
         record, TensorRecipe, lambda each: each.function(components, *resolve_remote(each.arguments, components))
     )
 
 
-def fetch_remote(record: Record) -> Record:
+def fetch_remote[Record](record: Record) -> Record:
     """Fetch the remote tensors of a record into this process."""
     return with_leaves(record, Remote, lambda tensor: tensor.fetch())
 

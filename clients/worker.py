@@ -7,7 +7,7 @@ import os
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 import torch
@@ -35,10 +35,6 @@ from fedgen.machine.native.library import missing
 from fedgen.machine.process import deterministic_if_possible, prepare_process
 from fedgen.machine_faults import INSTALL
 from fedgen.settings.experiment import Experiment
-
-Shared = TypeVar("Shared")
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -116,7 +112,9 @@ class Worker:
             failure = describe_failure(error)
             return WorkerStartup(os.getpid(), failure=failure, out_of_memory=isinstance(error, OutOfMemory))
 
-    def run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
+    def run[Shared, Item, Result](
+        self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item
+    ) -> Result:
         HEAP.trim()
         try:
             with gpu_errors():
@@ -131,7 +129,7 @@ class Worker:
             raise
 
 
-def compute_task(
+def compute_task[Shared, Item, Result](
     task: Callable[[Federation, Shared, Item], Result], federation: Federation, shared: Shared, item: Item
 ) -> Result:
     """Run a task with deterministic kernels where the GPU has them, and raise GPU errors as fedgen's."""

@@ -37,7 +37,8 @@ def add_residual(model, replies, context):
     for name, layer in model.named_modules():
         if isinstance(layer, LoraLayer):
             products = [reply.model.get_submodule(name).get_delta_weight("default") for reply in replies]
-            layer.base_layer.weight += sum(map(torch.mul, products, shares)) - layer.get_delta_weight("default")
+            mean = sum(map(torch.mul, products, shares, strict=True))
+            layer.base_layer.weight += mean - layer.get_delta_weight("default")
 
 
 def fit_with_own_rank(model, loader, context, ranks=(2, 4, 8)):

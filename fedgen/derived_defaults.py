@@ -23,11 +23,10 @@ from collections.abc import Callable
 from functools import cache
 from inspect import signature
 from pkgutil import resolve_name
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 Stage = Literal["settings", "start", "data", "trial", "model", "method"]
 
-Settings = TypeVar("Settings")
 
 # fmt: off
 DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
@@ -72,7 +71,7 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
 # fmt: on
 
 
-def apply_defaults(stage: Stage, settings: Settings, **facts: object) -> Settings:
+def apply_defaults[Settings](stage: Stage, settings: Settings, **facts: object) -> Settings:
     """Return the tables or the experiment with the defaults of a stage."""
     for function, needed in _functions_of(stage):
         settings = function(settings, **{name: facts[name] for name in needed})

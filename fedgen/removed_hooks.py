@@ -55,7 +55,7 @@ REMOVED_HOOKS: Mapping[str, Mapping[str, str]] = {
 _INNER_CODE = ("__wrapped__", "fget", "func")
 """The attributes in which decorators and properties keep their function."""
 
-_READS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_READS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_SUPER_ATTR")
 
 
 def find_removed_hooks(component: type) -> Iterator[str]:

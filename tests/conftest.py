@@ -192,9 +192,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     yield
     if getattr(config.option, "loadgroup", False):
         items[:] = long_groups_first(items)
-        for item in items:  # xdist 3.8 appends the group to an attribute that pytest 9.2 no longer reads
-            if item.nodeid != (grouped := getattr(item, "_nodeid", item.nodeid)):
-                item._id = item._id.parse(grouped)
 
 
 @pytest.hookimpl(wrapper=True)

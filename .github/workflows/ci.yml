@@ -28,12 +28,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test, flowertest, oldesttest, newesttest]
+        target: [lint, test, oldesttest, newesttest]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }}
@@ -46,7 +46,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make setup
@@ -62,11 +62,10 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet # makes room for 5.6 GB
-      - run: make extras
       - run: make gputest "ONLY=$ONLY"
         env:
           ONLY: ${{ github.event_name != 'schedule' && 'not slow and not extra' || '' }}
@@ -88,7 +87,7 @@ jobs:
           fetch-depth: 0 # tests/project/test_release_results.py runs the code of the last release
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make extras

@@ -8,15 +8,13 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from PIL import Image
 
 from benchmarks.helpers.harness import ROOT
 from fedgen import Experiment, Result, run
-
-Candidate = TypeVar("Candidate")
 
 SCRATCH = TemporaryDirectory()
 TUNING_SEED = 100
@@ -80,7 +78,7 @@ def timed_run(seed: int, **tables: dict[str, Any]) -> tuple[Result, float]:
     return result, time.process_time() - start
 
 
-def tuned(
+def tuned[Candidate](
     candidates: Sequence[Candidate], train: Callable[[Candidate], Result], by: str = "validation_accuracy"
 ) -> Candidate:
     """Return the candidate with the highest final value of a validation metric."""

@@ -61,6 +61,16 @@ class MemoryGrid(Grid):
             node: Context(run_id=0, node_id=node, node_config=config, state=RecordDict(), run_config={})
             for node, config in enumerate(configs, start=1)
         }
+        self.pushed: list[Message] = []
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        self.pushed = list(messages)
+        for number, message in enumerate(self.pushed):
+            vars(message.metadata)["_message_id"] = str(number)
+        return [message.metadata.message_id for message in self.pushed]
+
+    def pull_messages(self, *_: Any, **__: Any) -> list[Message]:
+        return self.send_and_receive(self.pushed)
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         return [client_app(message, self.contexts[message.metadata.dst_node_id]) for message in messages]
@@ -73,7 +83,7 @@ class MemoryGrid(Grid):
         raise NotImplementedError
 
     run = property(unused)
-    set_run = create_message = push_messages = pull_messages = unused
+    set_run = create_message = unused
 
 
 def serve(grid: Grid, clock: Callable[[], float]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
@@ -11,7 +12,6 @@ from typing import Any
 from benchmarks.helpers.harness import ROOT, spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, registry
-from fedgen.basics.cached_property import lazy_property
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.perturbed_losses import GroupedProbe, Probe
 
@@ -31,7 +31,7 @@ ATTACKS: dict[str, Changes] = {
 class OwnDirections(Spsa):
     """SPSA without shared directions, on the faster probe. It differs from the method `spsa` only by rounding."""
 
-    @lazy_property
+    @cached_property
     def probe(self) -> Probe:
         return GroupedProbe(self.learner.model)
 

@@ -73,7 +73,7 @@ def child(deed: Callable[[], object], fatal: Callable[[], bool] = lambda: False)
         try:
             deed()
             code = 0
-        except (FedgenError, KeyboardInterrupt):
+        except FedgenError, KeyboardInterrupt:
             code = 1
         except BaseException:
             traceback.print_exc()

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from hashlib import file_digest
 from pathlib import Path, PurePath
-from typing import TypeVar
 
 import numpy as np
 
@@ -27,8 +26,6 @@ CONFIGURATION = (".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet",
 
 OUTPUT = re.compile(r"checkpoint|ckpt|^(fig|log|out|plot|result|run|save)", re.IGNORECASE)
 """The names of output folders, which a node needs even if their files stay behind."""
-
-Name = TypeVar("Name", str, PurePath, Path)
 
 
 @dataclass(frozen=True)
@@ -78,14 +75,14 @@ def is_in_copy(path: Path) -> bool:
     return has_private_folder() and path.is_relative_to(private_folder())
 
 
-def relocate(name: Name) -> Name:
+def relocate[Name: (str, PurePath, Path)](name: Name) -> Name:
     """Return where this process finds a path of the driver. Other texts are returned unchanged."""
     if _unpacked and any(PurePath(name).is_relative_to(folder) for folder in _unpacked):
         return type(name)(f"{copy_of(Path('/'))}{name}")
     return name
 
 
-def driver_path(name: Name) -> Name:
+def driver_path[Name: (str, PurePath, Path)](name: Name) -> Name:
     """Invert `relocate`."""
     if _unpacked and str(name).startswith(prefix := f"{copy_of(Path('/'))}/"):
         return type(name)(str(name)[len(prefix) - 1 :])

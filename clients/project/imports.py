@@ -125,7 +125,7 @@ def has_other_code(module: ModuleType, source: bytes) -> bool:
         return loader.source != source
     try:
         compiled = compile(source, loader.path, "exec", dont_inherit=True)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return True
     hasher = Hasher(in_data=False)
     defined = {hasher.digest(code) for code in walk_code(compiled)}

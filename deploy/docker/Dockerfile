@@ -1,6 +1,6 @@
 # CPU:  podman build -f deploy/docker/Dockerfile -t fedgen .
 # CUDA: podman build -f deploy/docker/Dockerfile -t fedgen:cuda --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
-ARG BASE=docker.io/library/python:3.11-slim-bookworm
+ARG BASE=docker.io/library/python:3.14-slim-bookworm
 
 FROM ${BASE} AS build
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu

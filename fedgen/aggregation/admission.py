@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -11,7 +12,6 @@ from torch import Tensor
 
 from fedgen.aggregation.running_statistics import apply_rule, statistics_of, without_statistics
 from fedgen.aggregation.side_channels import cap_weights
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host, rows_at, to_device_of
@@ -219,7 +219,7 @@ class Decision:
     weights: Tensor
     context: Context
 
-    @lazy_property
+    @cached_property
     def aggregation(self) -> Aggregation:
         """The result of the rule for the admitted rows. The rule runs once, on first access."""
         is_trusted = self.rule.linear or (self.rule.trusts_weights and not self.context.f)

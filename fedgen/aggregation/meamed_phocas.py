@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
-from fedgen.aggregation.sorting import Line, halfway, mean_of, middle, nearest_mean, reduce_sorted
+from fedgen.aggregation.sorting import halfway, mean_of, middle, nearest_mean, reduce_sorted
+from fedgen.basics.arrays import Array
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
@@ -67,7 +68,7 @@ class AroundMedian:
     dropped: int
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        def summary(lines: Sequence[Line]) -> Line:
+        def summary[Line: (Array, Tensor)](lines: Sequence[Line]) -> Line:
             inner = middle(len(lines))
             return nearest_mean(lines, halfway(lines[inner.start : inner.stop]), len(lines) - self.dropped)
 
@@ -81,7 +82,7 @@ class AroundTrimmedMean:
     f: int
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        def summary(lines: Sequence[Line]) -> Line:
+        def summary[Line: (Array, Tensor)](lines: Sequence[Line]) -> Line:
             centre = mean_of(lines[self.f : len(lines) - self.f])
             return nearest_mean(lines, centre, len(lines) - self.f)
 

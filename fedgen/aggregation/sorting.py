@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache, reduce
 from operator import and_
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,10 +17,6 @@ from fedgen.rows import HALF, columns_of
 
 COLUMNS = 16_384
 """The number of columns sorted at a time: fewer are dominated by call overhead, and more leave the cache."""
-
-
-Line = TypeVar("Line", Array, Tensor)
-"""One order statistic [c] of c columns: an array on the host, where numpy is faster, or a tensor on a GPU."""
 
 
 class Comparator(NamedTuple):
@@ -99,13 +95,16 @@ def middle(n: int) -> range:
     return range((n - 1) // 2, n // 2 + 1)
 
 
-def halfway(lines: Sequence[Line]) -> Line:
-    """Average the first and the last line without overflow."""
+def halfway[Line: (Array, Tensor)](lines: Sequence[Line]) -> Line:
+    """Average the first and the last line without overflow.
+
+    A line is one order statistic [c] of c columns: an array on the host, where numpy is faster, or a tensor on a GPU.
+    """
     lower, upper = lines[0], lines[-1]
     return lower if len(lines) == 1 else lower + (upper - lower) * 0.5
 
 
-def mean_of(lines: Sequence[Line]) -> Line:
+def mean_of[Line: (Array, Tensor)](lines: Sequence[Line]) -> Line:
     """Average the lines, summing in order."""
     total = lines[0] * 1
     for line in lines[1:]:
@@ -118,7 +117,7 @@ def _library(line: object) -> Any:
     return torch if isinstance(line, Tensor) else np
 
 
-def nearest_mean(lines: Sequence[Line], centre: Line, count: int) -> Line:
+def nearest_mean[Line: (Array, Tensor)](lines: Sequence[Line], centre: Line, count: int) -> Line:
     """Average the `count` sorted lines nearest to centre[c], a sliding window that prefers the lower in a tie."""
     library = _library(centre)
     dropped = len(lines) - count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import prod
 from typing import Annotated, ClassVar, Literal
 
@@ -11,7 +12,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Block, RunInfo
@@ -93,7 +93,7 @@ class Augmented(BaseAttack):
 
         return replace(block, samples=block.samples.changed(chosen, Change(x=warp_images)))
 
-    @lazy_property
+    @cached_property
     def _lookup(self) -> Tensor:
         """The position float64[height, width, 2] from which each pixel is read."""
         sizes = torch.tensor(self.run_info.input_shape[-2:], dtype=torch.float64)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from math import exp, log, sqrt
 
@@ -16,7 +16,6 @@ from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.search import Search
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import AttackContext, ChunkFunction, Columns, Rows
 
 
@@ -100,7 +99,7 @@ class RowGeometry:
     def of(cls, updates: Rows, honest: Tensor, statistic: ChunkFunction | None = None) -> RowGeometry:
         return cls((updates if statistic is None else updates.map(AppendStatistic(statistic))).gram(), honest)
 
-    @lazy_property
+    @cached_property
     def mean(self) -> Tensor:
         mean = torch.zeros(len(self.gram), dtype=torch.float64)
         mean[: len(self.honest)] = self.honest.double() / self.honest.sum()
@@ -127,12 +126,12 @@ class RowGeometry:
         gram = self.gram[:n, :n][self.honest][:, self.honest]
         return torch.from_numpy(squared_distances(gram.numpy()))
 
-    @lazy_property
+    @cached_property
     def _honest_basis(self) -> Tensor:
         """The n rows as vectors, with zeros in place of the Byzantine ones."""
         return torch.eye(len(self.honest), len(self.gram), dtype=torch.float64) * self.honest[:, None]
 
-    @lazy_property
+    @cached_property
     def _attackers(self) -> Tensor:
         return (~self.honest).nonzero().flatten()
 
@@ -183,7 +182,7 @@ def search_strength(
     for strengths in _strengths_to_try(heights):
         rows = [along * geometry.mean + across * other for along, across in map(replacement, strengths)]
         weighed = yield map(geometry.sent, rows)
-        heights.update(zip(strengths, map(geometry.displacement, weighed, rows), strict=True))
+        heights.update(zip(strengths, map(geometry.displacement, weighed, rows, strict=True), strict=True))
     return max(heights, key=heights.__getitem__)
 
 

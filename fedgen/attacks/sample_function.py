@@ -65,7 +65,7 @@ def _call_checked(function: Callable[[Any], Any], sample: Any) -> Any:
     if poisoned is None:
         raise FedgenError("the function returned None; return the sample, also if it is changed in place")
     if type(sample) in (list, tuple) and type(poisoned) in (list, tuple) and len(sample) == len(poisoned):
-        return type(sample)(map(_like, sample, poisoned))
+        return type(sample)(map(_like, sample, poisoned, strict=False))
     if type(sample) is dict and type(poisoned) is dict:
         return {key: _like(sample.get(key), value) for key, value in poisoned.items()}
     return poisoned

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
@@ -18,9 +18,7 @@ from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors, canonical
 from fedgen.settings.idle import unless
 
-T = TypeVar("T")
-
-Search = Generator[Iterable[Tensor], list[Tensor], T]
+type Search[T] = Generator[Iterable[Tensor], list[Tensor], T]
 """Yields the Gram matrices float64[n, n] of some candidates, and is sent the rule's coefficients float64[n] for each.
 
 It may yield only if the rule has `gram_weights`.
@@ -48,7 +46,7 @@ class SearchingAttack(BaseAttack):
         return run_searches([self.search(updates, attack_context)], [attack_context], self.full_search)[0]
 
 
-def run_searches(searches: Sequence[Search[T]], attack_contexts: Sequence[AttackContext], in_full: bool) -> list[T]:
+def run_searches[T](searches: Sequence[Search[T]], attack_contexts: Sequence[AttackContext], in_full: bool) -> list[T]:
     """Run searches against one rule to their ends, and return their results."""
     results: dict[int, T] = {}
     for places in group_alike([each.context for each in attack_contexts]):

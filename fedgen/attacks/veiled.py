@@ -85,7 +85,7 @@ class Veiled(SearchingAttack):
         rows = [(1 - strength * distance * sqrt(shared) / length) * geometry.mean for strength, shared in pairs]
         veils = (torch.diag(attackers * (strength * distance) ** 2 * (1 - shared)) for strength, shared in pairs)
         weighed = yield (geometry.sent(row) + veil for row, veil in zip(rows, veils, strict=True))
-        return pairs[int(np.argmax(list(map(geometry.displacement, weighed, rows))))]
+        return pairs[int(np.argmax(list(map(geometry.displacement, weighed, rows, strict=True))))]
 
 
 @dataclass(frozen=True)

@@ -10,13 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @contextmanager
-def set_within(variable: ContextVar[T], value: T) -> Iterator[None]:
+def set_within[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a variable this value in the block, and restore the earlier one however the block ends.
 
     >>> depth = ContextVar("depth", default=0)

@@ -8,12 +8,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
 from traceback import walk_tb
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from fedgen.basics.context_variables import set_within
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 _RAISED = ContextVar[list[BaseException] | None]("raised", default=None)
 """The exceptions that debug mode has let through; None outside it."""
@@ -43,7 +40,9 @@ def raise_if_debugging(error: BaseException) -> None:
         raise error
 
 
-def skipped_when_debugging(result: Any) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
+def skipped_when_debugging[**Arguments, Result](
+    result: Any,
+) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
     """Decorate a function that tries custom code on other inputs than those of training, to return `result` instead."""
 
     def decorate(trial: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
@@ -68,7 +67,7 @@ def stop_on_quit(stop: type[BaseException]) -> Iterator[None]:
         yield
     except BdbQuit:
         raise stop("the debugger was quit") from None
-    except SystemExit as error:  # how pdb quits since Python 3.14
+    except SystemExit as error:  # how pdb quits
         if not any(frame.f_globals.get("__name__") == "pdb" for frame, _ in walk_tb(error.__traceback__)):
             raise
         raise stop("the debugger was quit") from None

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from operator import attrgetter
-from typing import Any, TypeVar
-
-T = TypeVar("T", bound=type)
+from typing import Any
 
 
-def forward_to_inner(*names: str) -> Callable[[T], T]:
+def forward_to_inner[T: type](*names: str) -> Callable[[T], T]:
     """Return a class decorator that redefines these inherited methods and properties as those of `self.inner`."""
 
     def decorate(wrapper: T) -> T:

@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from fedgen.basics.json_types import Table
-
-Record = TypeVar("Record")
-
 
 _adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
 
@@ -23,7 +20,7 @@ def to_json(record: object, brief: bool = False) -> Table:
     return fields
 
 
-def from_json(of: type[Record], fields: object) -> Record:
+def from_json[Record](of: type[Record], fields: object) -> Record:
     """Build a record from its fields. Raises ValueError or TypeError if they are invalid."""
     record: Record = _adapter(of).validate_json(json.dumps(fields), strict=True)
     return record

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
-Json: TypeAlias = "Mapping[str, Json] | Sequence[Json] | str | float | bool | None"
+type Json = Mapping[str, Json] | Sequence[Json] | str | float | bool | None
 
 
-Table: TypeAlias = dict[str, Any]
+Table = dict[str, Any]

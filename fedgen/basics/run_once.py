@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
 from fedgen.basics.context_variables import set_within
-
-Result = TypeVar("Result")
 
 Collect = Callable[[], Tensor]
 """Returns all updates [n, d] in this process, as `Rows.collect` does."""
@@ -21,7 +19,7 @@ RunOnce = Callable[[Callable[[Collect], Any], Collect], Any]
 _RUN_ONCE: ContextVar[RunOnce | None] = ContextVar("run_once", default=None)
 
 
-def run_once(work: Callable[[Collect], Result], collect: Collect) -> Result:
+def run_once[Result](work: Callable[[Collect], Result], collect: Collect) -> Result:
     """Return work(collect). Of several copies of the server, only one calls it and receives the updates.
 
     The others get its result or exception, which must be picklable, but none of its side effects. The work need not be

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.used_settings import mark_used
 from fedgen.errors import FedgenError
 
@@ -57,12 +57,12 @@ class Samples:
         index = torch.where(chosen, self.index + len(self.pool_y), self.index)
         return replace(self, index=index, change=change)
 
-    @lazy_property
+    @cached_property
     def x(self) -> Tensor:
         """The inputs [n, m, ...], padded with zeros."""
         return self._padded(self.pool_x, (self.change or Change()).x)
 
-    @lazy_property
+    @cached_property
     def y(self) -> Tensor:
         """The targets [n, m], padded with zeros."""
         return self._padded(self.pool_y, (self.change or Change()).y)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,8 +13,6 @@ from torch.utils._pytree import tree_map
 
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, gpus
-
-Made = TypeVar("Made")
 
 
 class _CudaAsHost(TorchFunctionMode):
@@ -53,7 +51,7 @@ def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
     return _CudaAsHost() if is_needed else nullcontext()
 
 
-def make_anywhere(make: Callable[[], Made]) -> Made:
+def make_anywhere[Made](make: Callable[[], Made]) -> Made:
     """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
     rng_state = torch.get_rng_state()
     try:

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
 from types import CellType, FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -36,8 +36,6 @@ from fedgen.custom.weight_copies import (
 )
 from fedgen.errors import SettingError
 from fedgen.machine.random_generator import own_global_generators
-
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 DROPPED_HOOKS = "_fedgen_hook_warning"
 """The attribute in which a copy keeps the warning about the hooks of its original."""
@@ -61,7 +59,7 @@ def borrowing_weights(only_reads: bool) -> Iterator[WeightLoan]:
         yield loan
 
 
-def deep_copy(module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:
+def deep_copy[ModuleT: nn.Module](module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
 
     `prepared_copies` are the copies of some tensors, by the ids of the originals.

@@ -24,7 +24,6 @@ from itertools import count
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.context_variables import set_within
 from fedgen.errors import SettingError
 
@@ -142,7 +141,7 @@ class PickledObject(HeldObject):
         vars(self).update(fields, priority=-1)  # `lookup` prefers the original
         _HELD.add(self)
 
-    @lazy_property
+    @cached_property
     def value(self) -> Any:
         return pickle.loads(self.contents)
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from fedgen.errors import FedgenError
-
-T = TypeVar("T")
 
 CONTRACTS = "fedgen.contracts"
 """The package from which components import their result types."""
 
 
-def check_return_type(value: object, kind: type[T], part: object, function: str) -> T:
+def check_return_type[T](value: object, kind: type[T], part: object, function: str) -> T:
     """Return the value, or raise a FedgenError that names the component and the function."""
     if not isinstance(value, kind):
         home = CONTRACTS if kind.__module__.startswith(CONTRACTS) else kind.__module__

@@ -21,7 +21,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -31,8 +31,6 @@ from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.streams import Streams
-
-T = TypeVar("T")
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "method": (
@@ -187,7 +185,7 @@ class SeededHook:
         return SeededFunction(function, self._kind, key=(self._seed, self._name))
 
 
-def install_seeded_hooks(kind: str, component: T, run_info: RunInfo | None) -> T:
+def install_seeded_hooks[T](kind: str, component: T, run_info: RunInfo | None) -> T:
     """Replace the hooks of a component by `SeededHook`s, in place, and return the component."""
     if not hasattr(component, "__dict__"):
         return component
@@ -199,7 +197,7 @@ def install_seeded_hooks(kind: str, component: T, run_info: RunInfo | None) -> T
     return component
 
 
-def build_seeded(kind: str, make: Callable[[], T], run_info: RunInfo | None) -> T:
+def build_seeded[T](kind: str, make: Callable[[], T], run_info: RunInfo | None) -> T:
     """Create a custom component with seeded generators, and seed its hooks. Models are seeded elsewhere."""
     kind = WRAPPED_KINDS.get(kind, kind)
     if kind not in HOOKS:

@@ -66,7 +66,7 @@ def _is_storable_partial(value: object) -> bool:
 def is_json(value: object) -> bool:
     try:
         json.dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

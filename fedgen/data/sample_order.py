@@ -59,5 +59,5 @@ def recorded_order(path: Path) -> str:
             return ""
         with gzip.open(path) as content:  # a copy under another name has no spaces between its numbers
             return SORTED if re.match(rb'(\[|\{"[^"]*":)\[\d+,\d', content.read(256)) else ""
-    except (OSError, EOFError, zlib.error):  # the reader of the lists reports it
+    except OSError, EOFError, zlib.error:  # the reader of the lists reports it
         return ""

@@ -71,7 +71,7 @@ class WeightsScaling:
             return cls()
         try:
             text, units = read_tensor_file(weights_file(weights), _scaling_in_file)
-        except (OSError, SafetensorError):  # loading the weights explains it
+        except OSError, SafetensorError:  # loading the weights explains it
             return cls()
         if text is None:
             if preparation := earlier_preparation(weights):
@@ -80,7 +80,7 @@ class WeightsScaling:
         try:
             record = json.loads(text)
             return cls(Scalings.read(record["folded"]), Scalings.read(record["outer"]), record["numbers"], True)
-        except (AttributeError, KeyError, TypeError, ValueError):  # another program has used the same key
+        except AttributeError, KeyError, TypeError, ValueError:  # another program has used the same key
             return cls()
 
     @property

@@ -9,6 +9,7 @@ and on these arguments. `streams.words` gives integers in the same way.
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import cast
 
 import numpy as np
@@ -16,7 +17,6 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.partial_sort import first_by_key
 from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.machine.random_generator import system_uniform
@@ -127,7 +127,7 @@ class Participants:
             return torch.zeros(len(clients), dtype=torch.bool)
         return self._streams.uniform(purpose, round, clients, 1)[:, 0] < probability
 
-    @lazy_property
+    @cached_property
     def stragglers(self) -> Tensor:
         """The mask bool[N] of slow peers in asynchronous gossip."""
         slow = torch.zeros(len(self._all_clients), dtype=torch.bool)

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from fedgen.basics.notes import prefixed, quoting_cells
@@ -192,7 +191,7 @@ def _pack_rows(reader: Any, name: str, blank_rows: bool) -> PackedRows:
             report_reading(name, f"{row:,} rows")
         # "--" is a mark, and "---" a line
         if any(map(LINE.search, cells)) or (blank_rows and max(map(len, map(str.strip, cells)), default=0) < 3):
-            every += map(known.setdefault, cells, cells) if len(known) < MOST_KNOWN else cells
+            every += map(known.setdefault, cells, cells, strict=True) if len(known) < MOST_KNOWN else cells
             lines.append(line)
             bounds.append(len(every))
         line = reader.line_num + 1
@@ -252,10 +251,9 @@ def csv_lines(rows: Iterable[Sequence[object]]) -> str:
 
 def quoted_lines(rows: Iterable[Iterable[object]], separator: str = ",") -> str:
     """Return CSV lines that end with a line feed, in which cells with either kind of line break are quoted."""
-    lines: list[str] = []
-    # Before Python 3.11.9 and 3.12.3, the writer quotes only the characters of its own line terminator.
-    csv.writer(SimpleNamespace(write=lines.append), delimiter=separator, lineterminator="\r\n").writerows(rows)
-    return "".join(f"{line[:-2]}\n" for line in lines)
+    text = io.StringIO()
+    csv.writer(text, delimiter=separator, lineterminator="\n").writerows(rows)
+    return text.getvalue()
 
 
 def escape_formula(cell: object) -> object:

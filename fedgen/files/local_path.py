@@ -7,11 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from fedgen.errors import SettingError
-
-Class = TypeVar("Class", bound=type)
 
 URL_START = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z0-9+.-]+:)(?P<slashes>/+)")
 
@@ -30,7 +27,7 @@ def local_path(out: str | Path, name: str = "--out") -> Path:
     return Path(out)
 
 
-def anchoring(*fields: str) -> Callable[[Class], Class]:
+def anchoring[Class: type](*fields: str) -> Callable[[Class], Class]:
     """Let a relative path in these fields of a dataclass become absolute once the working directory has changed.
 
     Until then it stays as it was given, as messages show it, and settings that name a run store it.

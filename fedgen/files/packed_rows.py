@@ -28,7 +28,9 @@ class PackedRows(Sequence[Row]):
         return len(self.lines)
 
     def __iter__(self) -> Iterator[Row]:
-        return zip(self.lines, map(self.cells.__getitem__, map(slice, self.starts, self.ends)), strict=True)
+        return zip(
+            self.lines, map(self.cells.__getitem__, map(slice, self.starts, self.ends, strict=True)), strict=True
+        )
 
     @overload
     def __getitem__(self, row: int) -> Row: ...
@@ -44,7 +46,7 @@ class PackedRows(Sequence[Row]):
 
 def widths_of(rows: Sequence[Row]) -> Iterator[int]:
     if isinstance(rows, PackedRows):
-        return map(int.__sub__, rows.ends, rows.starts)
+        return map(int.__sub__, rows.ends, rows.starts, strict=True)
     return (len(cells) for _, cells in rows)
 
 

@@ -5,17 +5,15 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from safetensors import safe_open
 from torch import Tensor
 
 from fedgen.files.shared.outages import reading
 
-T = TypeVar("T")
 
-
-def read_tensor_file(path: Path, read: Callable[[Any], T]) -> T:
+def read_tensor_file[T](path: Path, read: Callable[[Any], T]) -> T:
     """Return what `read` takes from an open safetensors file. Raises Unavailable if it cannot be read now."""
 
     def attempt() -> T:

@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import product
 from math import prod
 from typing import Literal
@@ -14,7 +14,6 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.torchscript import refuse_compiled
@@ -112,7 +111,7 @@ class PlainNetworks(GanNetworks):
     def discriminator(self, shape: Shape) -> PlainDiscriminator:
         return PlainDiscriminator(_build("discriminator", self.of_discriminator), *self._discriminator_form)
 
-    @lazy_property
+    @cached_property
     def _generator_inputs(self) -> Inputs:
         with own_global_generators():
             module = _build("generator", self.of_generator)
@@ -120,7 +119,7 @@ class PlainNetworks(GanNetworks):
         wanted = f"give samples {[TRIED, *self.shape]}, as the data have them, for noise of the shape model.latent"
         return self._find_inputs("generator", module, [self.latent], fits.__contains__, wanted)
 
-    @lazy_property
+    @cached_property
     def _discriminator_form(self) -> tuple[Inputs, bool]:
         with own_global_generators():
             module = _build("discriminator", self.of_discriminator)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import prod
 from typing import Annotated, ClassVar
 
@@ -10,7 +11,6 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.custom.cuda_redirection import cuda_as_host
@@ -141,7 +141,7 @@ class GanModel:
         choices = Choice.model_validate(self.generator), Choice.model_validate(self.discriminator)
         return self._tried.setdefault((shape, classes), PlainNetworks(*choices, self.latent_shape, classes, shape))
 
-    @lazy_property
+    @cached_property
     def _tried(self) -> dict[tuple[Shape, int], PlainNetworks]:
         """The makers by the shape and the classes of the samples, so that their trials run once."""
         return {}

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
+from typing import Any, Protocol
 
 
 class ParallelMap(Protocol):
@@ -29,7 +26,9 @@ def cores_used_by(spread: ParallelMap) -> Iterator[None]:
         _SPREADS.pop()
 
 
-def on_all_cores(work: Callable[[Item], Result], items: Sequence[Item], long: bool = False) -> Iterator[Result]:
+def on_all_cores[Item, Result](
+    work: Callable[[Item], Result], items: Sequence[Item], long: bool = False
+) -> Iterator[Result]:
     """Map a pure function over items in order. `long` items take a second or more, so the first is not timed.
 
     >>> [*on_all_cores(abs, [-1, 2])]

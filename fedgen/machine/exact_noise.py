@@ -136,7 +136,7 @@ def _cells(deviation: float) -> tuple[int, Words64, Array]:
     scale = (whole * (1 - 1e-9) - len(starts)) / float(largest.sum())
     weights = [int(weight) + 1 for weight in largest * scale]
     weights[0] += whole - sum(weights)
-    ends = np.cumsum(np.array(weights[:-1], np.uint64))
+    ends = np.cumsum(np.array(weights[:-1], np.uint64), dtype=np.uint64)
     return bits, ends, largest * scale / np.array(weights, np.float64) * 2.0**63
 
 

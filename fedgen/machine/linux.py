@@ -405,7 +405,7 @@ def _field(file: Path, name: str) -> list[int]:
     """Read the number after a name in a file, if there is one."""
     try:
         return [int(_text(file).partition(name)[2].split()[0])]
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return []
 
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,8 +21,6 @@ from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.machine.memory import keep_heap
 
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
-
-Result = TypeVar("Result")
 
 
 def prepare_process(threads: int, device: str = "cpu", precision: str = "float32", deterministic: bool = True) -> None:
@@ -42,7 +40,7 @@ def _thread_pools(modules: int) -> ThreadpoolController:
     return ThreadpoolController()
 
 
-def deterministic_if_possible(work: Callable[[], Result]) -> Result:
+def deterministic_if_possible[Result](work: Callable[[], Result]) -> Result:
     """Run repeatable `work` in strict mode, and again with a note if a GPU kernel is non-deterministic.
 
     Only strict mode gives attention a deterministic backward pass. After the first refusal, this process only warns.

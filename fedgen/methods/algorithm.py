@@ -8,11 +8,10 @@ checkpoints, buffered model versions and both transports need no special case.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.run_once import run_once
 from fedgen.basics.used_settings import OVERWRITTEN_AGGREGATE, mark_used
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
@@ -90,7 +89,7 @@ class WithServerFunction(WithPersonalModels):
         inbox.metrics.update(result.metrics)
         return after | {name: canonical(value.to(self.learner.device)) for name, value in result.changed.items()}
 
-    @lazy_property
+    @cached_property
     def _function(self) -> ServerFunction:
         function: ServerFunction = self.step.load()
         return function

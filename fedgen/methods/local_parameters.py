@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper
@@ -28,7 +28,7 @@ class WithLocalParameters(MethodWrapper):
     learner: Learner
     names: frozenset[str]
 
-    @lazy_property
+    @cached_property
     def _columns(self) -> Tensor:
         parts = [self.layout.columns_of(name) for name in sorted(self.names)]
         return torch.cat([torch.arange(part.start, part.stop) for part in parts]).to(self.learner.device)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
@@ -60,13 +60,13 @@ class LocalPart(LocalSgd):
     def personal(self) -> bool:
         return True
 
-    @lazy_property
+    @cached_property
     def own_columns(self) -> Tensor:
         """The columns int64[k] of the local parameters."""
         parts = [part for name, (part, _) in self.layout.columns.items() if name in self.own_names()]
         return torch.cat([torch.arange(part.start, part.stop) for part in parts]).to(self.learner.device)
 
-    @lazy_property
+    @cached_property
     def kept_columns(self) -> Tensor:
         """The columns int64[j] of the local parameters and statistics."""
         measured = self.layout.statistics_slice

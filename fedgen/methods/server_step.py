@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.run_once import Collect
 from fedgen.custom.overwriting import OverwriteWatcher
@@ -49,7 +48,7 @@ class Reply:
     sent: dict[str, Any]
     _module: Callable[[], nn.Module] = field(repr=False)
 
-    @lazy_property
+    @cached_property
     def model(self) -> nn.Module:
         """The client's model as the server received it, frozen and in evaluation mode."""
         return self._module()
@@ -86,7 +85,7 @@ class ServerContext(FunctionContext):
     _model: Model = field(repr=False)
     _start: Tensor = field(repr=False)
 
-    @lazy_property
+    @cached_property
     def global_model(self) -> nn.Module:
         """A frozen copy of the model that the round began with, in evaluation mode."""
         return frozen_module_at(self._model, self._start)

@@ -178,4 +178,6 @@ def _list_tensors(values: object) -> list[Tensor]:
 
 def _are_equal(first: object, second: object) -> bool:
     first_tensors, second_tensors = _list_tensors(first), _list_tensors(second)
-    return len(first_tensors) == len(second_tensors) and all(map(torch.equal, first_tensors, second_tensors))
+    return len(first_tensors) == len(second_tensors) and all(
+        map(torch.equal, first_tensors, second_tensors, strict=True)
+    )

@@ -77,7 +77,7 @@ class FakeWeight:
         return self.matrix.new_empty(self.matrix.shape, dtype=dtype)
 
     def product(self, x: Tensor) -> Tensor:
-        outputs: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
+        outputs: Tensor = _Product.apply(x, self)
         return outputs
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
 from fedgen.machine.device import HOST, free_unused_models
@@ -32,7 +31,7 @@ class SharedWeights:
         self._is_random = True
         self._overwritten: set[str] = set()
 
-    @lazy_property
+    @cached_property
     def original(self) -> nn.Module:
         """The module, with its frozen weights where `make` has put them, and the trained ones on the host."""
         with isolated_rng():

@@ -7,13 +7,12 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.hub_models import is_planning
 from fedgen.errors import SettingError
@@ -36,18 +35,18 @@ from fedgen.streams import Streams
 class SingleModel(Model):
     """A model with one module for training and evaluation, whose trained parameters are views of `working_row`."""
 
-    @lazy_property
+    @cached_property
     def module(self) -> nn.Module:
         module = vars(self)["skeleton"] = self._new_module(self.device, self.frozen_dtype)
         row = vars(self)["working_row"] = torch.empty(self.layout.size, device=self.device)
         place_views(module, self.layout.view(row))
         return self._prepare_module(self._place_module(module))
 
-    @lazy_property
+    @cached_property
     def scratch(self) -> nn.Module:
         return self.module
 
-    @lazy_property
+    @cached_property
     def working_row(self) -> Tensor:
         self.load()
         row: Tensor = vars(self)["working_row"]
@@ -79,11 +78,11 @@ class SavedModel(SingleModel):
 
     weightless: bool = False
 
-    @lazy_property
+    @cached_property
     def skeleton(self) -> nn.Module:
         return _skeleton_of(self._build(self.seed))
 
-    @lazy_property
+    @cached_property
     def module(self) -> nn.Module:
         if self.device != HOST:
             gc.collect()  # the module that was probed on the host
@@ -100,14 +99,14 @@ class SavedModel(SingleModel):
         vars(self)["working_row"] = row
         return self._prepare_module(module)
 
-    @lazy_property
+    @cached_property
     def changed(self) -> dict[str, RowForm]:
         """As for any model, but with the initial values from the files, as the skeleton has none."""
         names = self.policy.aggregated_names(self.skeleton)
         tensors = list_module_tensors(self._build(self.seed)) if names else {}
         return {name: RowForm(tensors[name].to(stored_dtype(tensors[name], self.frozen_dtype))) for name in names}
 
-    @lazy_property
+    @cached_property
     def _constants(self) -> Tensors:
         return {name: buffer.to(self.device) for name, buffer in self.skeleton.named_buffers()}
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from math import sqrt
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise
@@ -54,7 +54,7 @@ class NoisySums:
     full_noise_each: bool = False
     finest: float = 0.0
 
-    @lazy_property
+    @cached_property
     def multiplier(self) -> float:
         return multiplier_for(self.epsilon, self.delta)
 
@@ -63,7 +63,7 @@ class NoisySums:
         left = self.multiplier if self.full_noise_each else self.multiplier * sqrt(received / self.participants)
         return (PrivacyCost("statistics of embeddings", left),) if received else ()
 
-    @lazy_property
+    @cached_property
     def deviations(self) -> Tensor:
         """The standard deviation of the noise in each column of the sum, float64[size]."""
         total = sqrt(sum(share**2 for share in SHARES.values()))

@@ -46,7 +46,7 @@ class ExperimentSetup(SettingValues):
         """Return an attribute of the federation, such as "method". Raises Undecided if it has none yet."""
         try:
             return getattr(self._built, name)
-        except (AttributeError, SettingError):
+        except AttributeError, SettingError:
             raise Undecided from None
 
     def declared(self, key: str) -> Any:

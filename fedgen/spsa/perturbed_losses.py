@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from math import nan
 from typing import Protocol
 
@@ -18,7 +18,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.fast_layers import fast_layers
@@ -82,7 +81,7 @@ class ModuleProbe:
         self._micro_batch_size = trainer.micro_batch_size
         self.overwrite_count = 0
 
-    @lazy_property
+    @cached_property
     def _lower_blocks(self) -> LowerBlocks:
         """Blocks are not skipped in a module that changes itself, or that caches them for each sample already."""
         model = self._model

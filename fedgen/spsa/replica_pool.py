@@ -25,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import BlockFailure, Item, Pool, PoolWrapper, Result, Shared, TaskItems, results_or_raise
+from fedgen.server.pools.pool import BlockFailure, Pool, PoolWrapper, TaskItems, results_or_raise
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.replica_tasks import (
     LoggedStep,
@@ -197,7 +197,7 @@ def _return_model(components: Components, model: Tensor) -> Tensor:
 class ReplicaPool(PoolWrapper):
     """A pool that replaces a `ReplicatedModel` in a call's shared arguments by each worker's replica."""
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -228,7 +228,7 @@ class ReplicaPool(PoolWrapper):
         return cast("Iterator[Result | BlockFailure]", iter(results))
 
 
-def _select_items(items: Sequence[Item], indices: list[int]) -> TaskItems[Item]:
+def _select_items[Item](items: Sequence[Item], indices: list[int]) -> TaskItems[Item]:
     """Return the items at these indices, each for the same node as before."""
     nodes: Sequence[str] = ()
     if isinstance(items, TaskItems) and items.nodes:

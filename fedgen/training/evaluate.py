@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from math import ceil, nan
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import current_readers
 from fedgen.errors import FedgenError
 from fedgen.lazy_samples import LazySamples
@@ -77,7 +77,7 @@ class HeldOutLoader:
         """Whether a batch, or a sample of `dataset`, has been requested in this process."""
         return self._was_iterated or ("dataset" in vars(self) and self.dataset.was_read)
 
-    @lazy_property
+    @cached_property
     def dataset(self) -> HeldOutDataset:
         """The samples, on the host."""
         return HeldOutDataset(self._model, self._x, self._y)
@@ -123,6 +123,6 @@ def _as_numbers(returned: object) -> dict[str, float]:
     for name, value in returned.items():
         try:
             numbers[str(name)] = nan if value is None else float(value.item() if hasattr(value, "item") else value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise FedgenError(f"{expected}; {name!r} is {repr(value)[:60]}") from None
     return numbers

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import prod
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -18,7 +18,6 @@ from fedgen.models.base.target_units import TrainedTargetUnits
 from fedgen.parameters import Array
 
 Arrays = dict[str, Array]
-T = TypeVar("T", bound=type)
 Saved = Any
 
 LAYERS: dict[type[nn.Module], Callable[[nn.Module, str], Layer]] = {}
@@ -53,7 +52,7 @@ def _parameter_name(module: nn.Module, name: str) -> str | None:
     return name if getattr(module, name.rpartition(".")[2]) is not None else None
 
 
-def layer_of(module: type[nn.Module]) -> Callable[[T], T]:
+def layer_of[T: type](module: type[nn.Module]) -> Callable[[T], T]:
     """Register a class, built from (module, prefix), as the stacked form of a torch module."""
 
     def add(cls: T) -> T:
@@ -199,8 +198,7 @@ class LayerNorm:
         if not inner:
             return None
         dx: Array = flat - flat.mean(-1, keepdims=True) - unit * (flat * unit).mean(-1, keepdims=True)
-        dx = (dx * scale).reshape(dy.shape)
-        return dx
+        return np.reshape(dx * scale, dy.shape)
 
 
 @dataclass(frozen=True)

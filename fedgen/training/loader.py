@@ -62,7 +62,7 @@ def client_batches(samples: Samples, batches: Batches, client: int, with_copies:
     places = samples.index[client][to_device_of(index, samples.index)]
     draws = [None if batches.draws is None else batches.draws[client, step, :size] for step, size in enumerate(sizes)]
     if places.device == HOST or reads_on_demand(samples.pool_x):
-        yield from load(samples, [*map(Wanted, places.split(sizes), draws)])
+        yield from load(samples, [*map(Wanted, places.split(sizes), draws, strict=False)])
         return
     sample_bytes = sum(pool.numel() * pool.element_size() // len(pool) for pool in (samples.pool_x, samples.pool_y))
     steps = max(1, GATHERED_BYTES // max(1, max(sizes) * sample_bytes))

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from typing import TypeVar
-
-Item = TypeVar("Item")
-Key = TypeVar("Key", bound=Hashable)
 
 
-def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def group_by[Item, Key: Hashable](items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
     """Return {key: its items}, both in the order of their first appearance."""
     groups: dict[Key, list[Item]] = {}
     for item in items:
@@ -17,7 +13,7 @@ def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, lis
     return groups
 
 
-def group_equal(items: Iterable[Item], are_equal: Callable[[Item, Item], bool]) -> list[list[Item]]:
+def group_equal[Item](items: Iterable[Item], are_equal: Callable[[Item, Item], bool]) -> list[list[Item]]:
     """Group items that have no key. Each joins the first group whose first item it equals."""
     groups: list[list[Item]] = []
     for item in items:
@@ -30,5 +26,5 @@ def group_equal(items: Iterable[Item], are_equal: Callable[[Item, Item], bool]) 
     return groups
 
 
-def ranks_by_appearance(keys: Iterable[Key]) -> dict[Key, int]:
+def ranks_by_appearance[Key: Hashable](keys: Iterable[Key]) -> dict[Key, int]:
     return {key: rank for rank, key in enumerate(dict.fromkeys(keys))}

@@ -239,7 +239,7 @@ def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | 
     try:
         events = events_with(folder, b'"bound_broken"')
         excesses = [(int(event["byzantine"]), int(event["f"])) for event in events if event["event"] == "bound_broken"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     if not excesses:
         return None

@@ -51,7 +51,7 @@ def _read_written(run: StoredRun) -> Table:
     """Return the experiment as it was written, or {} if it is missing or damaged."""
     try:
         return tomllib.loads(read_utf8(run.folder / EXPERIMENT))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -10,7 +10,6 @@ import re
 import shutil
 import socket
 import stat
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -74,8 +73,7 @@ def _finding(subject: str, value: str, fix: str = "", state: State = "problem") 
 
 
 def _python() -> Iterator[Finding]:
-    old = sys.version_info < (3, 11)
-    yield _finding("Python", platform.python_version(), "install Python 3.11 or later" if old else "")
+    yield _finding("Python", platform.python_version())
     untested = "" if linux.is_linux() else "fedgen is tested on Linux only, and some speed-ups need it"
     yield _finding("system", platform.platform(), untested, "warning")
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.tracking.observer import discard_note
 
-Outcome = TypeVar("Outcome")
 
-
-def quietly(start: Callable[..., Outcome], *arguments: Any, **options: Any) -> Outcome:
+def quietly[Outcome](start: Callable[..., Outcome], *arguments: Any, **options: Any) -> Outcome:
     """Call `run`, `resume` or `sweep` without showing anything."""
     with sending_warnings_to(discard_note):
         return start(*arguments, **options, progress=False)

@@ -7,11 +7,11 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.server.drawing.canvas import FONT_SIZE, Canvas, Dots, Image, Path, TextLine, colour, inline, standalone
 from fedgen.server.formatting import printable
 
@@ -66,7 +66,7 @@ class Chart:
     about_metric: bool = False
     on_paper: Canvas | None = None
 
-    @lazy_property
+    @cached_property
     def svg(self) -> str:
         """The SVG text; empty without a canvas."""
         return "" if self.canvas is None else self.canvas.svg()

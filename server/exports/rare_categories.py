@@ -78,7 +78,7 @@ def _frequent_categories(table: Source, folder: Path) -> dict[str, set[str]] | N
     """Read the table again, and return {column: its categories that are not rare}; None if they cannot be counted."""
     try:
         dataset = table.load(folder)
-    except (SettingError, OSError):
+    except SettingError, OSError:
         return None
     if dataset.schema is None:
         return None

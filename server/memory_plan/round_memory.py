@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import cached_property
 from math import ceil, log, log2, prod, sqrt
 
 import numpy as np
 import torch
 
 from fedgen.attacks.custom_attack import FunctionAttack
-from fedgen.basics.cached_property import lazy_property
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded_tables import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
@@ -339,7 +339,7 @@ class WorkerMemory:
         received_bytes = max(self._cohort_clients * self._stripe_bytes, self._gathered_rows() * self._row_bytes)
         return self._own_clients * self._row_bytes + received_bytes
 
-    @lazy_property
+    @cached_property
     def _neighbour_count(self) -> int:
         return foreign_neighbours(self.federation, [*map(str, range(self.workers))])
 

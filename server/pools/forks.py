@@ -143,7 +143,7 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
     sys.stderr.flush()
     parent, positions = os.getpid(), file_positions()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.12 and later, for threads: see `can_fork`
+        warnings.simplefilter("ignore", DeprecationWarning)  # about threads: see `can_fork`
         child = os.fork()
     if child:
         return Fork(child)

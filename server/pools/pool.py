@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from torch import Tensor
 
@@ -22,11 +22,6 @@ from fedgen.machine.device import OutOfMemory
 from fedgen.machine.ray_task import task_resources
 from fedgen.parameters import canonical
 from fedgen.tracking.usage import ClusterUsage, WorkerUsage
-
-Shared = TypeVar("Shared")
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-Kept = TypeVar("Kept")
 
 OnEvent = Callable[..., None]
 """Called with (event, reason), and further details of the event by name."""
@@ -76,7 +71,7 @@ class Pool(Protocol):
         """Whether the workers share no memory with this process, so that tensors should stay with them."""
         ...
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -98,7 +93,7 @@ class Pool(Protocol):
         """
         ...
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         """Copy a value that stayed with the workers into this process."""
         ...
 
@@ -119,7 +114,7 @@ class PoolWrapper(Pool):
     def remote(self) -> bool:
         return self.pool.remote
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         return self.pool.fetch(ref)
 
     def close(self) -> None:
@@ -244,7 +239,7 @@ class SerialPool:
         self._federation, self._interrupt, self._on_event = federation, interrupt, on_event
         self._free_gpu = free_gpu
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -257,7 +252,9 @@ class SerialPool:
             yield self._compute_item(task, shared, item)
             HEAP.trim()
 
-    def _compute_item(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
+    def _compute_item[Shared, Item, Result](
+        self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item
+    ) -> Result:
         while True:
             try:
                 return compute_task(task, self._federation, shared, item)
@@ -268,7 +265,7 @@ class SerialPool:
                 reason = self._federation.learner.trainer.make_room(error)
             self._on_event("memory", reason)
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         return ref.value
 
     def close(self) -> None:
@@ -299,12 +296,10 @@ def default_workers() -> int:
     return SHARE.cores or cores()
 
 
-LazyItem = TypeVar("LazyItem")
-
 FindPrefetches = Callable[[Any], Iterable[tuple[RemoteRef[Any], str]]]
 
 
-class TaskItems(Sequence[LazyItem], Generic[LazyItem]):
+class TaskItems[LazyItem](Sequence[LazyItem]):
     """The `count` items of a call, which `make` builds from their number at each access.
 
     Attributes:
@@ -350,7 +345,7 @@ class TaskItems(Sequence[LazyItem], Generic[LazyItem]):
         return self._make(chosen) if isinstance(chosen, int) else [*map(self._make, chosen)]
 
 
-def results_or_raise(results: Iterable[Result | BlockFailure], what: str) -> list[Result]:
+def results_or_raise[Result](results: Iterable[Result | BlockFailure], what: str) -> list[Result]:
     """Collect all results of a call, or raise a `TaskFailed` that begins with `what` if an item failed."""
     whole = []
     for result in results:

@@ -15,7 +15,7 @@ from fedgen.clients.groups import StripeSums, Summation, add_on_node, add_stripe
 from fedgen.federation import Federation
 from fedgen.rows import SLICE
 from fedgen.server.pools.placement import round_robin, stripe_width
-from fedgen.server.pools.pool import BlockFailure, Item, Pool, Result, Shared, TaskItems, results_or_raise
+from fedgen.server.pools.pool import BlockFailure, Pool, TaskItems, results_or_raise
 from fedgen.server.pools.sliced_rows import SlicedRows
 
 NodeSums = Mapping[str, dict[Subtree, RemoteRef[Tensor] | None]]
@@ -37,7 +37,7 @@ class Transport:
     pool: Pool
     keeps_on_device: ClassVar[bool] = False
 
-    def broadcast(
+    def broadcast[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         plans: Sequence[Item],

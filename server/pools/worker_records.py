@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from fedgen.clients.worker import WorkerSetup
 from fedgen.errors import SettingError
@@ -95,15 +95,13 @@ IN_FLIGHT = 2
 DEATHS = 10
 """Worker deaths after which a block fails; also failed starts after which a worker is not replaced."""
 
-Common = TypeVar("Common")
-"""The input common to all blocks of a call, as the pool sends it."""
-
 
 @dataclass(eq=False)
-class MapJob(Generic[Common]):
+class MapJob[Common]:
     """One call of `map`, with the results by block number until they are yielded.
 
     `deaths` counts the workers that died on each block. Such a block is sent to a worker without other blocks.
+    `shared` is the input common to all blocks, as the pool sends it.
     """
 
     items: Sequence[object]

@@ -8,7 +8,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import TypeVar
 
 from fedgen.basics.amounts import parse_float
 from fedgen.evaluation.metric_names import MetricName, in_words
@@ -116,8 +115,6 @@ def _cell(run: RunFolder, name: str, text: str) -> str:
     value = parse_float(text or "")
     return "" if value is None else human_metric(name, run.units.as_fraction(name, value))
 
-
-Key = TypeVar("Key")
 
 NUMBER = re.compile(r"(?<![\w.])[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|inf|nan)(?![\w])")
 KINDS = {"rejected": "rejected", "failed": "failed", "block_failed": "failed"}
@@ -236,7 +233,7 @@ def common_text(reasons: Sequence[str]) -> str:
     return text
 
 
-def _group_events(events: Iterable[Record], key: Callable[[Record], Key]) -> dict[Key, Refusals]:
+def _group_events[Key](events: Iterable[Record], key: Callable[[Record], Key]) -> dict[Key, Refusals]:
     groups: dict[Key, Refusals] = defaultdict(Refusals)
     for event in events:
         groups[key(event)].add(event)

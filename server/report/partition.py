@@ -43,7 +43,7 @@ def draw_partition(partition: StoredPartition, members: str = "clients") -> Canv
 
 def partition_sentence(partition: StoredPartition, members: str = "clients") -> str:
     counts, samples = partition.counts, partition.samples
-    whole = f"{format_count(len(counts), members[:-1])} with {human_count(samples.sum())} samples in all"
+    whole = f"{format_count(len(counts), members[:-1])} with {human_count(int(samples.sum()))} samples in all"
     sizes = f"{spread(samples.tolist())} samples each"
     if not partition.classes:
         return f"{whole}: {sizes}."
@@ -133,7 +133,7 @@ def _map(canvas: Canvas, partition: StoredPartition, members: str) -> None:
 def _size_plot(
     canvas: Canvas,
     partition: StoredPartition,
-    sizes: NDArray[np.float64],
+    sizes: NDArray[np.number],
     bottom: float,
     right: float,
     below: Axis | None = None,
@@ -166,7 +166,7 @@ def _client_axis(partition: StoredPartition, columns: int, width: float) -> Axis
     return replace(axis, marks={float(at): f"{starts[at + 1] if at else 1:,}" for at in places})
 
 
-def _mark(plot: Plot, partition: StoredPartition, sizes: NDArray[np.float64]) -> None:
+def _mark(plot: Plot, partition: StoredPartition, sizes: NDArray[np.number]) -> None:
     """Triangles above Byzantine clients, and dots for how much the features of each client are changed."""
     marked = [client for client in partition.byzantine if 0 <= client < len(sizes)]
     if marked and not _is_sorted(partition):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from fedgen.server.pools.pool import BlockFailure, Result
+from fedgen.server.pools.pool import BlockFailure
 
 Plan = list[int]
 """The ascending numbers of its blocks."""
 
 
-def run_plans(
+def run_plans[Result](
     plans: list[Plan], call: Callable[[list[Plan]], Iterable[Result | BlockFailure]]
 ) -> Iterator[tuple[Plan, Result | BlockFailure]]:
     """Yield each plan with its result. The blocks of a failed plan run again singly, so that only the culprit fails."""

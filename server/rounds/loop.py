@@ -22,7 +22,7 @@ from fedgen.clients.sharded_tables import Sharded
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import Pool, Result
+from fedgen.server.pools.pool import Pool
 from fedgen.server.rounds.exchange.server_tasks import call_on_worker_gpu
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
@@ -148,6 +148,8 @@ class Loop(ABC):
         """Compute `final_model` for the round that has just ended, while the workers are still available."""
         return self.final_model(session.federation, session.run_state)
 
-    def call_on_gpu(self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+    def call_on_gpu[Result](
+        self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors
+    ) -> Result:
         """Implement `ReportContext.on_gpu`, which is called between rounds. The workers must keep their state."""
         return call_on_worker_gpu(session, function, tensors)

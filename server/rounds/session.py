@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients.cohort import BlockClients
 from fedgen.clients.sharded_tables import Sharded, select_rows
@@ -29,7 +29,7 @@ from fedgen.server.early_stopping import Stopping
 from fedgen.server.formatting import round_name
 from fedgen.server.pools.local.shared_memory import ReusableBuffers
 from fedgen.server.pools.placement import most_common_node
-from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_or_raise
+from fedgen.server.pools.pool import Pool, results_or_raise
 from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.storage.node_storage import NodePeerStorage
 from fedgen.server.rounds.storage.peer_storage import LocalPeerStorage, PeerStorage
@@ -85,7 +85,7 @@ class Session:
     affordable_round: int | None = None
     precomputed_updates: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
 
-    @lazy_property
+    @cached_property
     def transport(self) -> Transport:
         return self.make_transport(self.pool)
 
@@ -93,12 +93,12 @@ class Session:
         """Return whether the run ends with this round, as planned or early."""
         return record.ending is not None or record.round + 1 == self.federation.experiment.federation.rounds
 
-    @lazy_property
+    @cached_property
     def local_test_sizes(self) -> Tensor:
         """Return the size int64[N] of each client's local test set."""
         return torch.tensor([len(numbers) for numbers in self.federation.client_tests], dtype=torch.int64)
 
-    @lazy_property
+    @cached_property
     def peer_storage(self) -> PeerStorage:
         """The storage of the gossip peers' models."""
         if self.pool.remote:
@@ -152,7 +152,7 @@ class Session:
         custom = [f"{key} {name!r}" for key, name in components if names_custom_code(name)]
         return f"; look at {' and '.join(custom)}" if custom else ""
 
-    def run_evaluation(
+    def run_evaluation[Shared, Item, Result](
         self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared
     ) -> list[Result]:
         """Run an evaluation task on the pool. Errors name the custom components that may have caused them."""

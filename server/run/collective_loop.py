@@ -25,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.on_ray.ray_group import RayGroup
-from fedgen.server.pools.pool import Pool, Result, WorkLost
+from fedgen.server.pools.pool import Pool, WorkLost
 from fedgen.server.rounds.collective import rank_commands, rank_loading
 from fedgen.server.rounds.collective.rank_records import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.rounds.loop import Loop
@@ -96,7 +96,9 @@ class ResidentLoop(Loop):
         model: Tensor = self._group.call(rank_commands.read_model)
         return model
 
-    def call_on_gpu(self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+    def call_on_gpu[Result](
+        self, session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors
+    ) -> Result:
         # Pickling fetches the remote tensors that the function holds, which is not possible during a command.
         pickled_call = dumps((function, fetch_remote(tensors)))
         try:

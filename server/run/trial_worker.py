@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from fedgen import registry
 from fedgen.clients.worker import describe_failure, divide_loaded
@@ -29,8 +29,6 @@ from fedgen.settings.experiment import Experiment, with_values
 if TYPE_CHECKING:
     from fedgen.server.pools.on_ray.ray_pool import RayPool
 
-Result = TypeVar("Result")
-
 
 class TrialWorker:
     """One worker with a whole GPU. `is_local` says that Ray runs on this machine alone."""
@@ -40,10 +38,11 @@ class TrialWorker:
         self._is_local = is_local
         self._pool: RayPool | None = None
 
-    def call(self, function: Callable[[], Result]) -> Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Return the result of a function, which is pickled. Another node takes over if it raises MachineFault."""
         try:
             results = self._start().map(_call_and_free_gpu, [function], None)
+            result: Result
             (result,) = results_or_raise(results, "a worker could not prepare the run")
         except BaseException:
             self.close()  # the pool may have given up on nodes that can do the next task
@@ -77,7 +76,7 @@ def _show_wait(event: str, reason: str, **details: object) -> None:
         say(reason)
 
 
-def _call_and_free_gpu(no_federation: object, shared: None, function: Callable[[], Result]) -> Result:
+def _call_and_free_gpu[Result](no_federation: object, shared: None, function: Callable[[], Result]) -> Result:
     try:
         return function()
     finally:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from math import prod
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -114,9 +114,6 @@ class GeneratorCard(BaseModel):
     files: Mapping[str, File]
 
 
-CardType = TypeVar("CardType", bound=GeneratorCard)
-
-
 def read_card(folder: Path) -> dict[str, Json]:
     path = folder / CARD
     try:
@@ -136,7 +133,7 @@ def read_card(folder: Path) -> dict[str, Json]:
     return whole
 
 
-def card_as(kind: type[CardType], folder: Path, whole: Mapping[str, Json]) -> CardType:
+def card_as[CardType: GeneratorCard](kind: type[CardType], folder: Path, whole: Mapping[str, Json]) -> CardType:
     """Validate the card as this kind. Raises SettingError that names what is wrong."""
     path = folder / CARD
     try:

@@ -54,7 +54,7 @@ def _read_lines_from(path: Path, position: int) -> list[bytes]:
 
     try:
         return reading(path, read)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}); {remedy(path.parent)}") from error

@@ -118,7 +118,7 @@ LARGE_BYTES = 1 << 20
 """The hash of a larger file is cached for as long as its size and time are unchanged."""
 
 _PARSING = Lock()
-"""Held while a source is parsed: Python 3.11 counts the depth of all threads together, and fails when they differ."""
+"""Held while a source is parsed, as `warnings.catch_warnings` is not thread-safe."""
 
 
 def hash_modules(names: Iterable[str]) -> Sources:
@@ -243,7 +243,7 @@ def parse_source(source: str | bytes) -> ast.Module:
     try:
         with _PARSING, warnings.catch_warnings(action="ignore"):  # its import has shown them
             return ast.parse(source)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ast.Module(body=[], type_ignores=[])
 
 

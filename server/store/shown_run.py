@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from fedgen.basics.cached_property import lazy_property
+from functools import cached_property
+
 from fedgen.evaluation.units import Units
 from fedgen.server.store.stored_run import Record, StoredRun
 from fedgen.tracking.as_fractions import record_with_fractions
@@ -12,26 +13,26 @@ from fedgen.tracking.record import RoundRecord
 class ShownRun(StoredRun):
     """A `StoredRun` whose records and result have every metric such as accuracy as a fraction."""
 
-    @lazy_property
+    @cached_property
     def _stored(self) -> StoredRun:
         return StoredRun(self.folder, self.strict, self.notices, known_records=self.known_records)
 
-    @lazy_property
+    @cached_property
     def environment(self) -> Record:
         return self._stored.environment
 
-    @lazy_property
+    @cached_property
     def units(self) -> Units:
         """The units in which the run has stored its metrics."""
         result = super().result
         of_result = result.get("metrics"), result.get("initial_metrics")
         return Units.recorded_in(self.environment).after(*of_result, *(each.metrics for each in self._stored.records))
 
-    @lazy_property
+    @cached_property
     def records(self) -> tuple[RoundRecord, ...]:
         return tuple(record_with_fractions(record, self.units) for record in self._stored.records)
 
-    @lazy_property
+    @cached_property
     def result(self) -> Record:
         converted = {
             key: self.units.as_fractions(value) if key.endswith("metrics") else value

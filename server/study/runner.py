@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Table
 from fedgen.files.reading_day import reading_day
 from fedgen.files.shared.ownership import check_owner, current_claims
@@ -129,12 +129,12 @@ class StudyRunner:
         if self._metric:
             self._metric.check_before_runs(self.options.search_path, superseded)
 
-    @lazy_property
+    @cached_property
     def project(self) -> StudyProject:
         """The user's code and objects, which the processes of the runs need."""
         return StudyProject(list(self.experiments.values()), self.options.search_path)
 
-    @lazy_property
+    @cached_property
     def _reading_day(self) -> str:
         """The day on which the first run began. All runs read the dates in tabular data relative to this day."""
         begun = begun_folders(self.index)

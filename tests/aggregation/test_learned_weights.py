@@ -1,11 +1,11 @@
 """The rule `learned_weights`, and the loss gradients that a run gives it."""
 
 import copy
-import cProfile
 import re
 
 import pytest
 import torch
+from call_counts import count_calls
 from messages import missing
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -259,9 +259,8 @@ def test_a_round_makes_no_more_calls_when_the_rule_knows_more_clients():
     calls = []
     for known in (20, 20, 5000):
         memory = {CLIENTS: 2 * torch.arange(known), RECORDS: torch.ones(known, 3).double()}
-        with cProfile.Profile() as profile:
-            result = apply(LearnedWeights(), random_rows(5, 0), context_of([7, 4, 4, 7, 1], memory))
-        calls.append(sum(entry.callcount for entry in profile.getstats()))
+        result, count = count_calls(apply, LearnedWeights(), random_rows(5, 0), context_of([7, 4, 4, 7, 1], memory))
+        calls.append(count)
         rounds = dict(zip(result.memory[CLIENTS].tolist(), result.memory[RECORDS][:, 1].tolist(), strict=True))
         assert list(rounds)[:6] == [0, 1, 2, 4, 6, 7]
         assert [rounds[client] for client in (0, 1, 4, 7)] == [1, 1, 3, 2]

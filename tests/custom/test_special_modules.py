@@ -3,6 +3,8 @@
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script  # not public in torch 2.16
+from torch.jit._trace import trace
 from torch.utils.data import TensorDataset
 
 import fedgen
@@ -18,7 +20,7 @@ def mlp(outputs):
 
 
 def scripted(outputs):
-    return torch.jit.script(mlp(outputs))
+    return script(mlp(outputs))
 
 
 def gan(generator, discriminator, **settings):
@@ -45,7 +47,7 @@ def train(tmp_path, brief_features):
 
 SCRIPTED = {
     "classifier": lambda: scripted(2),
-    "traced": lambda: torch.jit.trace(mlp(2), X[:2]),
+    "traced": lambda: trace(mlp(2), X[:2]),
     "layer": lambda: nn.Sequential(scripted(4), nn.Linear(4, 2)),
     "generator": lambda: gan(scripted(64), mlp(1)),
     "discriminator": lambda: gan(mlp(64), scripted(1)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -50,12 +51,15 @@ def script() -> str:
 @pytest.mark.container
 def test_the_services_complete_a_run_and_restart_when_they_are_killed(tmp_path: Path) -> None:
     bootstrap, boot = needs("mmdebstrap", "systemd-nspawn")
-    if os.geteuid() != 0 or sys.version_info[:2] != (3, 11):
-        pytest.skip("it needs root, and packages for the Python 3.11 of Debian 12")
+    if os.geteuid() != 0:
+        pytest.skip("it needs root")
     root = tmp_path / "root"
     subprocess.run([bootstrap, "--variant=minbase", f"--include={PACKAGES}", "bookworm", root], check=True)
-    subprocess.run(["chroot", root, "python3", "-m", "venv", "--without-pip", "/opt/fedgen"], check=True)
-    (root / "opt/fedgen/lib/python3.11/site-packages/these.pth").write_text("/opt/source\n/opt/packages\n")
+    shutil.copytree(sys.base_prefix, root / "opt/python", symlinks=True)  # Debian's own Python is too old
+    subprocess.run(
+        ["chroot", root, "/opt/python/bin/python3.14", "-m", "venv", "--without-pip", "/opt/fedgen"], check=True
+    )
+    (root / "opt/fedgen/lib/python3.14/site-packages/these.pth").write_text("/opt/source\n/opt/packages\n")
     for name in ("fedgen", "flower-superlink"):
         program = root / "opt/fedgen/bin" / name
         program.write_text("#!/opt/fedgen/bin/python\n" + Path(sys.executable).with_name(name).read_text())

@@ -16,7 +16,7 @@ LABELS = torch.arange(48) % 2
 
 def unequal_clients(x, y):
     """Return data whose clients need padding to train in lockstep."""
-    *clients, test = map(TensorDataset, x.split([19, 10, 5, 14]), y.split([19, 10, 5, 14]))
+    *clients, test = map(TensorDataset, x.split([19, 10, 5, 14]), y.split([19, 10, 5, 14]), strict=True)
     return {"train": dict(zip("abc", clients, strict=True)), "test": test}
 
 

@@ -42,13 +42,15 @@ def folder(tmp_path_factory):
 
 def peak_of(work):
     """Return the peak bytes of `work`, without the workspaces of cuBLAS."""
-    for dtype in (torch.float32, torch.bfloat16):
-        layer = torch.nn.Linear(8, 8, device="cuda", dtype=dtype)
-        layer(torch.ones(8, 8, device="cuda", dtype=dtype)).sum().backward()
+    workspace = torch.backends.cuda.cublas_workspace_size()
+    torch.backends.cuda.cublas_workspace_size(0)
     gc.collect()
     before = torch.cuda.memory_allocated()
     torch.cuda.reset_peak_memory_stats()
-    work()
+    try:
+        work()
+    finally:
+        torch.backends.cuda.cublas_workspace_size(workspace)
     return torch.cuda.max_memory_allocated() - before
 
 

@@ -107,7 +107,7 @@ def memory_notes(result):
 @pytest.mark.parametrize(
     ("tables", "megabytes"),
     [
-        ({"data": {"clients": 12}, "training": {"optimizer": "adam", "batch_size": 8}}, 256),
+        ({"data": {"clients": 12}, "training": {"optimizer": "adam", "batch_size": 8, "block": 12}}, 256),
         (private({"name": "mlp", "hidden": [512, 512]}, 32), 400),
     ],
     ids=["adam", "dp_sgd"],

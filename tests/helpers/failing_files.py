@@ -67,7 +67,7 @@ class Faults:
     def active(self):
         replacements = {f"os.{name}": self.before(name, getattr(os, name)) for name in ON_PATHS}
         replacements["os.fsync"] = self.before("fsync", os.fsync, lambda file: os.readlink(f"/proc/self/fd/{file}"))
-        # From Python 3.14 on, these hide every error.
+        # These hide every error.
         for name, function in {"exists": os.path.exists, "is_file": os.path.isfile, "is_dir": os.path.isdir}.items():
             replacements[f"pathlib.Path.{name}"] = lambda path, function=function: function(path)
         with ExitStack() as stack:

@@ -41,7 +41,7 @@ def save_files(folder):
 
 def images(scale, channels=1):
     x = torch.rand(2 * SAMPLES * scale, channels, 8, 8, generator=torch.Generator().manual_seed(scale))
-    train, test = map(TensorDataset, x.chunk(2), (torch.arange(len(x)) % 2).chunk(2))
+    train, test = map(TensorDataset, x.chunk(2), (torch.arange(len(x)) % 2).chunk(2), strict=True)
     return {"train": train, "test": test}
 
 

@@ -30,7 +30,7 @@ Y = (X.sum(1) > 0).long()
 
 
 def data(x=X, y=Y):
-    first, second, test = map(TensorDataset, x.split(32), y.split(32))
+    first, second, test = map(TensorDataset, x.split(32), y.split(32), strict=True)
     return {"train": {"a": first, "b": second}, "test": test, "validation": 0}
 
 

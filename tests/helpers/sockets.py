@@ -59,7 +59,7 @@ def refuses(address: str) -> bool:
             return False
     except HTTPError as error:
         return error.code == 401
-    except (OSError, HTTPException):  # no page
+    except OSError, HTTPException:  # no page
         pass
     codes = set()
     with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:

@@ -24,7 +24,6 @@ def unpacked() -> Path:
         with TemporaryDirectory(dir=folder.parent) as scratch:
             for archive in archives:
                 with tarfile.open(archive) as members:
-                    members.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
                     members.extractall(Path(scratch, "all"))
             with suppress(OSError):  # another process was faster
                 Path(scratch, "all").rename(folder)

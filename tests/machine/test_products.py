@@ -125,7 +125,7 @@ ORDINARY = {
 }
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:.*torch.jit")  # in torch's jvp
 @pytest.mark.parametrize("call", ORDINARY.values(), ids=ORDINARY)
 def test_transformed_calls_take_the_ordinary_path(call, kernel_calls):
     layer, x = nn.Linear(WIDE, WIDE), torch.randn(ROWS, WIDE)

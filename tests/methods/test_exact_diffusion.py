@@ -39,7 +39,7 @@ def regression(method, rounds, **tables):
         "batch_size": 8,
     }
     return Experiment(
-        data={"train": [*map(TensorDataset, X, Y)], "test": TensorDataset(X[0], Y[0]), "validation": 0},
+        data={"train": [*map(TensorDataset, X, Y, strict=True)], "test": TensorDataset(X[0], Y[0]), "validation": 0},
         model={"name": model},
         training=training,
         federation={"mode": "gossip", "rounds": rounds, "evaluate_every": rounds},

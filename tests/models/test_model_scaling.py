@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
+from torch.jit._script import script  # not public in torch 2.16
 from torch.nn import functional
 
 import fedgen
@@ -95,7 +96,7 @@ def test_the_module_its_state_and_its_files_are_the_whole_model(first):
 @pytest.mark.parametrize("data", [{}, {"standardise_targets": True}])
 def test_the_module_can_be_scripted(data, tmp_path):
     model = run(houses(tmp_path / "houses.csv", data=data, rounds=1), tmp_path / "run").model()
-    assert_same(torch.jit.script(model), model)
+    assert_same(script(model), model)
 
 
 @pytest.mark.parametrize(

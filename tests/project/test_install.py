@@ -100,7 +100,7 @@ def test_the_commands_of_the_readme_run_where_fedgen_is_installed(
 
 
 def test_make_names_the_versions_of_python_that_it_can_use(tmp_path: Path) -> None:
-    """For 3.15 there are no wheels of Ray and torch."""
+    """For 3.15 there are no wheels of Ray."""
     shutil.copy(ROOT / "Makefile", tmp_path)
     for name in ("pyproject.toml", "constraints.txt", "setup.py"):
         (tmp_path / name).touch()
@@ -111,4 +111,4 @@ def test_make_names_the_versions_of_python_that_it_can_use(tmp_path: Path) -> No
         ["make", "setup", f"PYTHON={newer}"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert done.returncode != 0
-    assert "fedgen needs Python 3.11 to 3.14" in done.stderr
+    assert "fedgen needs Python 3.14" in done.stderr

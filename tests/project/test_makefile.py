@@ -45,7 +45,7 @@ def test_make_setup_shows_progress(ends: int, tmp_path: Path) -> None:
 def test_make_keeps_a_build_of_torch_that_the_user_has_chosen(installed: str, is_pinned: bool, tmp_path: Path) -> None:
     for name in ("Makefile", "pyproject.toml", "constraints.txt", "setup.py"):
         shutil.copy(ROOT / name, tmp_path)
-    (tmp_path / f".venv/lib/python3.11/site-packages/torch-{installed}.dist-info").mkdir(parents=True)
+    (tmp_path / f".venv/lib/python3.14/site-packages/torch-{installed}.dist-info").mkdir(parents=True)
     (tmp_path / ".venv/bin").mkdir()
     (tmp_path / ".venv/bin/pip").write_text('#!/bin/sh\nuntil [ "$1" = -c ]; do shift; done\ncp "$2" used\n')
     (tmp_path / ".venv/bin/pip").chmod(0o755)

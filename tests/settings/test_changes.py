@@ -137,7 +137,9 @@ def test_every_route_gives_the_experiment_that_is_written_anew(seed, rows_of):
         if not is_added_by_sweeps(change, tables):
             [routes["sweep"]] = rows_of(experiment, list=[dotted(change)])
         if not has_objects:
-            text = "".join(f"[{name}]\n" + "".join(map(pair, keys, keys.values())) for name, keys in tables.items())
+            text = "".join(
+                f"[{name}]\n" + "".join(map(pair, keys, keys.values(), strict=True)) for name, keys in tables.items()
+            )
             overrides = [parse_override(f"{key}={toml_value(value)}") for key, value in dotted(change).items()]
             routes["--set"] = parse_experiment(text, overrides=dict(overrides))
         for route, changed in routes.items():

@@ -82,13 +82,13 @@ def expect_paths(*values):
     assert set(values) == {Path("some/file")}
 
 
-def path_rule(updates, file: Path, files: "list[Path] | None", text: str | Path):
+def path_rule(updates, file: Path, files: list[Path] | None, text: str | Path):
     expect_paths(file, *files)
     assert text == "some/file"
     return updates.mean(0)
 
 
-def path_loss(model, batch, file: "Path"):
+def path_loss(model, batch, file: Path):
     expect_paths(file)
     return nn.functional.cross_entropy(model(batch[0]), batch[1])
 

@@ -11,7 +11,7 @@ spec:
   ttlSecondsAfterFinished: 600
   entrypoint: sh /experiment/run.sh
   rayClusterSpec:
-    rayVersion: "2.60.0"
+    rayVersion: "2.61.0"
     enableInTreeAutoscaling: true
     autoscalerOptions:
       version: v2

@@ -112,7 +112,7 @@ def line_of_key(source: bytes) -> int | None:
     """
     try:
         nodes = [*ast.walk(ast.parse(source))]
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         nodes = []
     identifiers = {getattr(node, field, None) for node in nodes for field in ("id", "attr", "name", "arg")}
     text = source.decode("utf-8", "replace")

@@ -128,7 +128,7 @@ def _direct_access(first: dis.Instruction, second: dis.Instruction) -> _Access |
     """Return the field that two instructions read of the value before them, as in `args.lr` or `config["lr"]`."""
     if first.opname == "LOAD_ATTR":
         return _Access(first.argval, is_key=False)
-    is_subscript = second.opname == "BINARY_SUBSCR" or second.argrepr == "[]"  # the latter in Python 3.14
+    is_subscript = second.opname == "BINARY_OP" and second.argrepr == "[]"
     return _Access(first.argval, is_key=True) if first.opname == "LOAD_CONST" and is_subscript else None
 
 
@@ -159,7 +159,7 @@ def _loaded_globals(instruction: dis.Instruction) -> tuple[str, ...]:
 
 
 def _loaded_locals(instruction: dis.Instruction, code: CodeType) -> tuple[str, ...]:
-    """Return the local and enclosed variables that an instruction loads. From Python 3.13 on, these may be two."""
+    """Return the local and enclosed variables that an instruction loads, which may be two."""
     if "LOAD" in instruction.opname and "DEREF" in instruction.opname:
         return (instruction.argval,)
     if "LOAD_FAST" not in instruction.opname:

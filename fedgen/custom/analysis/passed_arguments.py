@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW")
 LOADS_OF_TWO = ("LOAD_FAST_LOAD_FAST", "LOAD_FAST_BORROW_LOAD_FAST_BORROW")
-WITHOUT_VALUES = ("PUSH_NULL", "PRECALL", "EXTENDED_ARG")
+WITHOUT_VALUES = ("PUSH_NULL", "EXTENDED_ARG")
 
 
 class Load(NamedTuple):
@@ -28,7 +28,6 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
     A call of any method `get` is yielded as one of `dict.get`.
     """
     stack: list[Load] = []  # the known top of the real stack
-    keywords: tuple[str, ...] = ()  # the names of the next call's last arguments
     for instruction in dis.get_instructions(code):
         operation, argument, offset = instruction.opname, instruction.argval, instruction.offset
         if instruction.is_jump_target:  # another path may arrive here with other values
@@ -40,13 +39,10 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
             stack.append(Load(offset, argument, is_constant=operation == "LOAD_CONST"))
         elif operation in LOADS_OF_TWO:
             stack += [Load(offset, name) for name in argument]
-        elif operation in ("LOAD_ATTR", "LOAD_METHOD") and stack:
+        elif operation == "LOAD_ATTR" and stack:
             stack.append(Load(value=_attribute_of(stack.pop(), argument)))
-        elif operation == "KW_NAMES":
-            keywords = code.co_consts[instruction.arg or 0]
         elif operation in ("CALL", "CALL_KW"):
-            if operation == "CALL_KW" and stack:  # from Python 3.13 on
-                keywords = stack.pop().name  # type: ignore[assignment]
+            keywords: Any = stack.pop().name if operation == "CALL_KW" and stack else ()  # of the last arguments
             # The call replaces the function and its arguments by a result that is unknown.
             argument_count = argument
             called = stack[-argument_count - 1 :]
@@ -54,7 +50,6 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
             is_function_known = len(called) > argument_count and callable(called[0].value)
             if is_function_known:
                 yield _call_of(called[0].value, called[1:], keywords)
-            keywords = ()
         elif operation not in WITHOUT_VALUES:  # its effect on the stack is not modelled
             stack.clear()
 

@@ -276,7 +276,7 @@ class _SampleEncoder:
         try:
             with seeded("encoder", first + batch.start), cuda_as_host(bool(device_label()) and device == HOST):
                 return embed(module, x)
-        except (FedgenError, torch.OutOfMemoryError):
+        except FedgenError, torch.OutOfMemoryError:
             raise
         except Exception as error:
             raise SettingError(

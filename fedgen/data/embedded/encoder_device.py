@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -35,8 +34,6 @@ from fedgen.machine.device import (
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.machine.products import kernel_name, with_plain_products
 from fedgen.machine_faults import MachineFault
-
-Batch = TypeVar("Batch")
 
 _LABEL: ContextVar[str] = ContextVar("label", default="")
 
@@ -132,7 +129,7 @@ def encoder_device() -> torch.device:
     return device_of("cuda") if device_label() and gpus() else HOST
 
 
-def encoded_batches(
+def encoded_batches[Batch](
     encode: Callable[[Batch], Tensor], batches: Sequence[Batch], in_threads: bool = True
 ) -> Iterator[Tensor]:
     """Yield encode(batch) for each batch, in order and on the host, computed on the GPU or on all cores.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, NamedTuple
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.data.hub_models import settings_in
 from fedgen.data.language.conversations import Conversation, Message
 from fedgen.data.language.texts import PretrainedTokenizer
@@ -83,7 +83,7 @@ class ChatFormat:
     tokenizer: PretrainedTokenizer
     legacy: bool = False
 
-    @lazy_property
+    @cached_property
     def template(self) -> str:
         """The tokenizer's chat template with a fixed date, or else the plain one."""
         backend = self.tokenizer.backend
@@ -137,7 +137,7 @@ class ChatFormat:
             found += ["special tokens in messages are read as control tokens, not as text"] * (not is_text)
         return found
 
-    @lazy_property
+    @cached_property
     def _special(self) -> tuple[re.Pattern[str], int | None]:
         """A pattern of the special tokens, and the unknown token unless it has another role too."""
         backend = self.tokenizer.backend
@@ -210,7 +210,7 @@ class ChatFormat:
         options = {"add_special_tokens": False, "return_attention_mask": False, "verbose": False}
         return list(self.tokenizer.backend(text, **options)["input_ids"])
 
-    @lazy_property
+    @cached_property
     def _ending(self) -> str:
         """The text that the template writes after an answer, or else before the next prompt, without white space."""
         if self.tokenizer.is_encoder_decoder:
@@ -235,14 +235,14 @@ class ChatFormat:
             return tokens[:start], tokens[start:]
         return [*tokens[:place], *header], tokens[max(start, place + length) :]
 
-    @lazy_property
+    @cached_property
     def _generation_prompt(self) -> list[int]:
         """The tokens that `add_generation_prompt` appends."""
         probe = Conversation("a test", ({"role": "user", "content": "a"},))
         without, whole = (self._cut(probe, probe.messages, is_prompt).tokens for is_prompt in (False, True))
         return whole[_common_length(without, whole) :]
 
-    @lazy_property
+    @cached_property
     def stop(self) -> tuple[int, ...]:
         """The tokens that end an answer: those that end a text, and the one that ends a turn."""
         backend = self.tokenizer.backend

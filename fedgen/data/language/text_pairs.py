@@ -68,7 +68,7 @@ class TokenPairs(Tokens):
                 data = zip(data[self.column], data[self.pair], strict=True)
             pairs = [(row[self.column], row[self.pair]) if isinstance(row, Mapping) else row for row in data]
             first, second = zip(*(() if isinstance(pair, str) else pair for pair in pairs), strict=True)
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise SettingError(
                 f"the model takes sentence pairs; give a list of pairs, or the columns {self.column!r} and "
                 f"{self.pair!r}"

@@ -87,7 +87,7 @@ class Tokenised(Sentences):
 
         with files.decoding():
             splits = files.train, files.test
-            dataset = self.encoded(files, files.name, lambda *texts: [*map(encode_split, splits, texts)])
+            dataset = self.encoded(files, files.name, lambda *texts: [*map(encode_split, splits, texts, strict=False)])
             learned = tokenizer.learn(folder) if isinstance(tokenizer, LearnedTokenizer) else None
         read = self.text, self.label, self.reading, self.tokenizer, self.length, tokenizer.padding, parameters
         intake = Tokens(*read, learned) if self.text_pair is None else TokenPairs(*read, pair=self.text_pair)

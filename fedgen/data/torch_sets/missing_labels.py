@@ -93,7 +93,7 @@ class UnlabelledSamples:
                 where, is_labelled = f"data.dataset {self.name!r}, split {role!r}", np.concatenate(masks[role])
                 check_labelled(where, is_labelled)
                 warnings += warn_of_missing_labels(where, is_labelled)
-                labelled[role] = Split(tuple(map(select_samples, split.sets, masks[role])), split.clients)
+                labelled[role] = Split(tuple(map(select_samples, split.sets, masks[role], strict=True)), split.clients)
         of_training = np.concatenate([*masks["train"], *masks["validation"]])
         return replace(splits, **labelled, remarks=(*splits.remarks, *warnings), is_labelled=of_training)
 

@@ -33,11 +33,11 @@ class Snapshot:
     def is_outdated(self) -> bool:
         """Return whether an attribute, a global or an item of a short container has been set since. This is quick."""
         now = [*chain.from_iterable(self._views)]
-        return len(now) != len(self._viewed) or not all(map(is_, now, self._viewed))
+        return len(now) != len(self._viewed) or not all(map(is_, now, self._viewed, strict=False))
 
     def equals(self, other: Snapshot) -> bool:
         is_alike = self._versions == other._versions and len(self._objects) == len(other._objects)
-        return is_alike and all(map(is_, self._objects, other._objects))
+        return is_alike and all(map(is_, self._objects, other._objects, strict=False))
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,9 @@ def declared_tags(
     for data in (*splits.train.sets, *splits.validation.sets, *splits.test.sets):
         for declaring, names in _lists_of_classes(data):
             declared.setdefault(declaring, set()).add(names)
-    fitting = (key for key in declared if all(map(_has_same_tags, (each.get(key) for each in records), labels)))
+    fitting = (
+        key for key in declared if all(map(_has_same_tags, (each.get(key) for each in records), labels, strict=False))
+    )
     key = column if column in declared else next(fitting, None)
     if key is None:
         return ()

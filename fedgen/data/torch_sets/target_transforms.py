@@ -86,6 +86,6 @@ def _stored_labels(source: Any) -> list[int]:
     """Return the distinct values of a data set's `targets`, or none if these are not class numbers."""
     try:
         targets = np.asarray(getattr(source, "targets", ()))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return np.unique(targets[targets >= 0]).tolist() if targets.ndim == 1 and targets.dtype.kind in "iu" else []

@@ -22,7 +22,7 @@ def copy_tensors(data: object, scales_bytes: bool = True) -> tuple[Array, Array]
         inputs, targets = zip(*_parts_of(data), strict=True)
         x = np.concatenate(with_common_scale(inputs) if scales_bytes else inputs)
         y = np.concatenate(targets)
-    except (TypeError, ValueError, RuntimeError, IndexError):
+    except TypeError, ValueError, RuntimeError, IndexError:
         return None
     if not len(x) or x.dtype.kind not in "biuf":
         return None

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import chain, compress
 from typing import Any, NamedTuple
 
@@ -20,7 +21,6 @@ import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE
@@ -193,7 +193,7 @@ def _with_records(name: str, splits: Splits, is_kept: Array) -> Splits:
                 f"data.dataset {name!r}: a data set of {role!r} has no label that is scored; check its labels and "
                 "masks, and that truncation leaves a part of the answers"
             )
-        kept[role] = Split(tuple(map(select_samples, split.sets, masks)), split.clients)
+        kept[role] = Split(tuple(map(select_samples, split.sets, masks, strict=False)), split.clients)
     warning = Topic.UNUSED_DATA.warning(
         f"data.dataset {name!r}: {(~is_kept).sum():,} of {len(is_kept):,} records have no label that is scored, and "
         "are left out; if truncation has cut off their answers, allow more tokens"
@@ -214,18 +214,18 @@ class _Converter:
     model: TextModel
     use: RecordUse
 
-    @lazy_property
+    @cached_property
     def task(self) -> TextTask:
         return choose_task(self.records[0], self.model, self.use.loss_types)
 
-    @lazy_property
+    @cached_property
     def column(self) -> str | None:
         """The column of the labels. A language model ignores one that has the class of a text."""
         column = label_column(self.records[0])
         is_class = column is not None and np.ndim(self.records[0][column]) == 0
         return None if is_class and self.task == "next_tokens" else column
 
-    @lazy_property
+    @cached_property
     def rows(self) -> list[TokenRow]:
         padding = None if self.task == "next_tokens" else self.model.padding
         return [
@@ -233,7 +233,7 @@ class _Converter:
             for record, place in zip(self.records, self.places, strict=True)
         ]
 
-    @lazy_property
+    @cached_property
     def has_types(self) -> bool:
         """Whether the records have token types that make a difference to the model."""
         types = [row.types for row in self.rows if row.types is not None]
@@ -281,14 +281,14 @@ class _Converter:
         x = with_types(x, self.rows) if self.has_types else x
         if self.task == "texts":
             return x, [self._target(record, place) for record, place in zip(self.records, self.places, strict=True)]
-        return x, [*pad_rows([*map(_select, self._labels, self._selections())], width, IGNORED)]
+        return x, [*pad_rows([*map(_select, self._labels, self._selections(), strict=False)], width, IGNORED)]
 
     def _target(self, record: Mapping[str, Any], place: str) -> Array:
         if record.get(str(self.column)) is None:
             raise SettingError(f"{place} has no {self.column!r}; label it, or leave it out")
         return target_of(self.name, record[str(self.column)])
 
-    @lazy_property
+    @cached_property
     def _given_labels(self) -> list[Array]:
         """The labels of each record with their padding, or its tokens if it has none."""
         return [
@@ -296,7 +296,7 @@ class _Converter:
             for record, place, row in zip(self.records, self.places, self.rows, strict=True)
         ]
 
-    @lazy_property
+    @cached_property
     def ignored_label(self) -> int | None:
         """The label that the user's loss and loop know in place of IGNORED, if it is another one."""
         if self.task == "texts":
@@ -308,7 +308,7 @@ class _Converter:
     def _mark_ignored(self, labels: Array) -> Array:
         return np.where((labels < 0) | (labels == self.ignored_label), IGNORED, labels)
 
-    @lazy_property
+    @cached_property
     def _labels(self) -> list[Array]:
         return [
             self._mark_ignored(labels[row.is_text]) for labels, row in zip(self._given_labels, self.rows, strict=True)
@@ -326,16 +326,18 @@ class _Converter:
     def _next_tokens(self, texts: list[Array]) -> tuple[list[Array], list[Array]]:
         """Return the inputs of a causal model, and the label of each of their positions."""
         selections = self._selections()
-        labels = [*map(_select, self._labels, selections)]
-        if all(map(_are_own_tokens, texts, labels)):
+        labels = [*map(_select, self._labels, selections, strict=False)]
+        if all(map(_are_own_tokens, texts, labels, strict=False)):
             return [text[:-1] for text in texts], [each[1:] for each in labels]
         of_next_tokens = [np.append(selection[1:], selection[-1:]) for selection in selections]
-        shifted = [*map(_select, self._labels, of_next_tokens)]
-        are_next = [*map(_are_next_tokens, texts, shifted)]
+        shifted = [*map(_select, self._labels, of_next_tokens, strict=False)]
+        are_next = [*map(_are_next_tokens, texts, shifted, strict=False)]
         if all(are_next):
             return texts, shifted
         if self.use.has_default_loss:
-            place = self.places[max(are_next.index(False), [*map(_are_own_tokens, texts, labels)].index(False))]
+            place = self.places[
+                max(are_next.index(False), [*map(_are_own_tokens, texts, labels, strict=False)].index(False))
+            ]
             raise SettingError(
                 f"{place} shows that the labels are neither all the {IDS!r} nor all the tokens that follow them; make "
                 f"them equal to the {IDS!r}, with {IGNORED} where they do not count, or to score each label at its own "

@@ -89,7 +89,7 @@ def _in_srgb(image: Image, profile: bytes) -> Image:
             return image
         mode = image if image.mode in ("L", "RGB", "CMYK") else image.convert("RGB")
         converted = ImageCms.profileToProfile(mode, source, ImageCms.createProfile("sRGB"), outputMode="RGB")
-    except (ImageCms.PyCMSError, OSError):
+    except ImageCms.PyCMSError, OSError:
         return image
     return image if converted is None else converted
 

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from math import ceil
 
 import torch
 from torch import Tensor, nn
 
 from fedgen.basics.amounts import human_bytes, human_count
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Samples
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -110,13 +109,13 @@ def count_frozen_bytes(model: Model) -> int:
 class _FakeModel(SavedModel):
     """A pretrained model with fake tensors. It overrides the members that would load or allocate real ones."""
 
-    @lazy_property
+    @cached_property
     def module(self) -> nn.Module:
         module = self.fake_module()
         self._equip(module)  # as for a real module, such as with activation checkpointing
         return module
 
-    @lazy_property
+    @cached_property
     def working_row(self) -> Tensor:
         """The row in which a client's weights are trained."""
         return next(self.module.parameters()).new_empty(self.layout.size, dtype=torch.float32)
@@ -195,6 +194,6 @@ def _peak_of(model: SavedModel, work: Callable[[], None]) -> int | None:
     try:
         with AllocationCounter([model.working_row, *model.module.parameters()]) as allocations:
             work()
-    except (RuntimeError, TypeError, FedgenError):  # torch, NumPy or custom code has needed the values of a tensor
+    except RuntimeError, TypeError, FedgenError:  # torch, NumPy or custom code has needed the values of a tensor
         return None
     return int(allocations.peak)

@@ -11,13 +11,13 @@ data set asks three questions. `numbering` and `takes_numbers` are about labels,
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.custom.weight_copies import has_custom_forward
@@ -82,7 +82,7 @@ class InputTrial:
         float_setting = _find_setting_that_needs_floats(experiment)
         return repr((experiment.model.loss, float_setting, needs_classes(experiment), experiment.training.fit is None))
 
-    @lazy_property
+    @cached_property
     def _module(self) -> nn.Module | None:
         """The module to try. It is None for a GAN, and if it cannot be built, which a later step reports."""
         self.was_tried = True
@@ -182,7 +182,7 @@ class InputTrial:
         except SettingError:  # they are no images
             return False
 
-    @lazy_property
+    @cached_property
     def _label_trial(self) -> LabelTrial:
         return LabelTrial(self._experiment)
 

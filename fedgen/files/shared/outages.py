@@ -16,12 +16,9 @@ from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
-from typing import TypeVar
 
 from fedgen.basics.context_variables import set_within
 from fedgen.errors import FedgenError, SettingError
-
-T = TypeVar("T")
 
 TRANSIENT = frozenset(
     {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EBUSY, errno.ENOTCONN, errno.EHOSTDOWN}
@@ -75,7 +72,7 @@ def without_pauses_when(is_stopping: Callable[[], bool]) -> Iterator[None]:
         yield
 
 
-def with_retries(action: Callable[[], T]) -> T:
+def with_retries[T](action: Callable[[], T]) -> T:
     """Repeat a read, or the writing of a whole file, after a transient error.
 
     An append must not be repeated, nor a sync alone: after a failed one, the system may have dropped the data.
@@ -92,7 +89,7 @@ def with_retries(action: Callable[[], T]) -> T:
     return action()
 
 
-def reading(path: str | Path, read: Callable[[], T]) -> T:
+def reading[T](path: str | Path, read: Callable[[], T]) -> T:
     """Return what `read` gets from a path. Raises Unavailable, or the OSError which says that there is no such file."""
     try:
         return with_retries(read)
@@ -125,7 +122,7 @@ def status_of(path: str | Path) -> os.stat_result | None:
     """Return the status of a file or folder, or None if there is none. Raises Unavailable."""
     try:
         return reading(path, lambda: os.stat(path))
-    except (OSError, ValueError):  # the latter for a text that is no path
+    except OSError, ValueError:  # the latter for a text that is no path
         return None
 
 
@@ -187,7 +184,7 @@ def find_files(top: Path, *patterns: str) -> list[Path]:
     return sorted(filter(is_file, paths))
 
 
-def if_permitted(search: Callable[[], T], default: T) -> T:
+def if_permitted[T](search: Callable[[], T], default: T) -> T:
     """Return the result of one step of a wide search, which passes over what belongs to others, such as lost+found."""
     try:
         return search()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.cached_property import lazy_property
 from fedgen.machine.native.library import library, missing, scratch
 
 REASONS = {-1: "a batch names a sample that its client does not hold", -2: "a label is none of the classes"}
@@ -32,7 +32,7 @@ class Layers:
     relus: Array
     factors: Array
 
-    @lazy_property
+    @cached_property
     def addresses(self) -> tuple[int | None, ...]:
         """The addresses of the arrays. Raises ValueError if a layer exceeds the row."""
         sizes = self.widths[:-1] * self.widths[1:]

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import cast
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
@@ -40,7 +39,7 @@ from fedgen.parameters import Tensors
 class EvaluatedModel(FlatModel):
     """The methods with which a `Model` is evaluated."""
 
-    @lazy_property
+    @cached_property
     def local_statistics(self) -> list[str]:
         """The names of the tensors that stay with the client, and with which its model is evaluated."""
         if not (self.client_buffers and self.policy.is_checked):
@@ -71,7 +70,7 @@ class EvaluatedModel(FlatModel):
     def measures(self) -> dict[str, PerSample]:
         return {**self.metrics, "loss": self.loss}
 
-    @lazy_property
+    @cached_property
     def has_own_state(self) -> bool:
         """Whether the module's results may depend on earlier passes, or on the weights that it had at `eval()`."""
         if self.changing_attribute or not any(map(_has_custom_modes, self.skeleton.modules())):
@@ -98,7 +97,7 @@ class EvaluatedModel(FlatModel):
             tensor_of(module, name).data = value.clone()
         return self.load_row(module, row).eval()
 
-    @lazy_property
+    @cached_property
     def _scored_weights(self) -> SharedWeights:
         return self.shared_weights or SharedWeights(self.make, self.seed)
 

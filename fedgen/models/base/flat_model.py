@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.scaling import Scalings
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug
@@ -112,12 +112,12 @@ class FlatModel:
     scaling: Scalings = field(default_factory=Scalings)
     has_scaled_samples: bool = False
 
-    @lazy_property
+    @cached_property
     def skeleton(self) -> nn.Module:
         """A module for questions about structure, such as types and shapes. Its weights may be missing."""
         return self.module
 
-    @lazy_property
+    @cached_property
     def module(self) -> nn.Module:
         """The one module whose code runs; its own parameters are never trained."""
         return self.fresh()
@@ -188,12 +188,12 @@ class FlatModel:
         if self.checkpoints:
             checkpoint_blocks(module, {call.path for call in self.frozen.calls})
 
-    @lazy_property
+    @cached_property
     def parameters(self) -> Layout:
         """The layout of the trained parameters, which are the first columns of a row."""
         return Layout({name: tuple(parameter.shape) for name, parameter in trained_of(self.skeleton).items()})
 
-    @lazy_property
+    @cached_property
     def layout(self) -> Layout:
         """The layout of a row: trained parameters, then the statistics that the module measures."""
         local = self.policy.local_names(self.skeleton)
@@ -206,7 +206,7 @@ class FlatModel:
             statistics=frozenset(statistics),
         )
 
-    @lazy_property
+    @cached_property
     def changed(self) -> dict[str, RowForm]:
         """The buffers and frozen parameters that the `policy` adds to the module's statistics."""
         return {name: RowForm(tensor_of(self.skeleton, name)) for name in self.policy.aggregated_names(self.skeleton)}
@@ -220,7 +220,7 @@ class FlatModel:
         """Join the tensors of a module to row[d]."""
         return self.layout.flatten(tensors | {name: form.stored(tensors[name]) for name, form in self.changed.items()})
 
-    @lazy_property
+    @cached_property
     def last_layer(self) -> set[str]:
         """The names of the parameters of the head, which is the layer that the module uses last."""
         return self.find_last_layer(self.skeleton)
@@ -234,7 +234,7 @@ class FlatModel:
         """Return a tensor that the module, the loss or a metric may change in place."""
         return with_host_copy(tensor.clone(), readable(tensor)) if self.copies_inputs else tensor
 
-    @lazy_property
+    @cached_property
     def initial_client_buffers(self) -> Tensors:
         """The initial values in replica 0 of the tensors that stay with the client."""
         return {name: tensor_of(self.module, name).detach().clone() for name in self.client_buffers}
@@ -269,13 +269,13 @@ class FlatModel:
             for held, name, tensor in shared:
                 held[name] = tensor
 
-    @lazy_property
+    @cached_property
     def _unlisted_counters(self) -> list[str]:
         """BatchNorm's counters, until a trial has listed them in `client_buffers`. Later models share the module."""
         names = (name for name, _ in self.module.named_buffers() if name.endswith(BATCH_COUNTER))
         return [name for name in names if name not in self.client_buffers]
 
-    @lazy_property
+    @cached_property
     def _shared(self) -> list[tuple[dict[str, Tensor | None], str, Tensor | None]]:
         """The tensors of submodules that occur twice, which torch's `functional_call` fails to restore."""
         every = list(self.module.named_modules(remove_duplicate=False))

@@ -40,7 +40,7 @@ def find_narrowed_part(model: Any, device: torch.device) -> str:
             with torch.no_grad(), looking_at(part, mask_positions):
                 outputs: Tensor = base(input_ids=ids, attention_mask=torch.ones_like(ids)).last_hidden_state
             return outputs if part is not None else select_positions(outputs, mask_positions)
-        except (RuntimeError, ValueError):  # where all places are needed
+        except RuntimeError, ValueError:  # where all places are needed
             return None
 
     of_whole = states(None)

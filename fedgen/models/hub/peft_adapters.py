@@ -78,7 +78,7 @@ def _weight_of(layer: Any) -> Tensor | None:
 
 def _low_rank_of(layer: nn.Module) -> LowRankUpdate | None:
     parametrizations: Any = layer._modules.get("parametrizations", {})
-    applied = parametrizations["weight"] if "weight" in parametrizations else ()  # noqa: SIM401, a ModuleDict
+    applied = parametrizations["weight"] if "weight" in parametrizations else ()
     return next((each for each in applied if isinstance(each, LowRankUpdate)), None)
 
 
@@ -99,7 +99,7 @@ def _factors(module: nn.Module, adapter: Adapter) -> Iterator[tuple[str, nn.Modu
         found[name] = a, b
     for name, (a, b) in found.items():
         tied = owners[id(_weight_of(layers[name]))]
-        if not all(other in found and all(map(torch.equal, found[other], (a, b))) for other in tied):
+        if not all(other in found and all(map(torch.equal, found[other], (a, b), strict=False)) for other in tied):
             _refuse(adapter, f"unties {' and '.join(tied)}; merge it with peft, and name the saved model in model.name")
         if name == tied[0]:
             yield name, layers[name], a, b

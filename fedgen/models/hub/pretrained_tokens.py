@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import Field
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.data.hub_models import quiet, settings_in
 from fedgen.data.language.texts import PretrainedTokenizer
 from fedgen.models.hub.pretrained import filler, from_folder
@@ -19,7 +19,7 @@ from fedgen.registry import register
 class SavedTokenizer(PretrainedTokenizer):
     """The tokenizer in a model's folder. A text that ends without a special token gets the end-of-text token."""
 
-    @lazy_property
+    @cached_property
     def _tokenizer(self) -> Any:
         return from_folder("AutoTokenizer", self.home)
 
@@ -27,7 +27,7 @@ class SavedTokenizer(PretrainedTokenizer):
     def backend(self) -> Any:
         return self._tokenizer
 
-    @lazy_property
+    @cached_property
     def _has_encoder(self) -> bool:
         return bool(settings_in(self.home, "config.json") and from_folder("AutoConfig", self.home).is_encoder_decoder)
 

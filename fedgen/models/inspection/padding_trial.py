@@ -68,7 +68,7 @@ def _passes_trial(module: nn.Module, x: Tensor) -> bool:
 def _masks_padding(module: nn.Module, batch: Tensor) -> bool:
     """Disturb the embedding of a padding token. If the model masks it, not a bit of the text's states changes."""
     plain, disturbed = (_states_of_short_text(module, batch, disturbs) for disturbs in (False, True))
-    return len(disturbed) == len(plain) > 0 and all(map(torch.equal, plain, disturbed))
+    return len(disturbed) == len(plain) > 0 and all(map(torch.equal, plain, disturbed, strict=True))
 
 
 def _ignores_width(module: nn.Module, batch: Tensor) -> bool:

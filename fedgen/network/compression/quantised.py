@@ -68,7 +68,7 @@ class Qsgd(Compressor):
         size, bits = coding.layout.size, (2 * self.levels).bit_length()
         norms, codes = split(message, [4 * -(-size // self.bucket), packed_bytes(size, bits)])
         numbers = unpack(codes, size, bits).astype(np.uint8 if bits <= 8 else np.int32)
-        if numbers.max() > 2 * self.levels:
+        if int(numbers.max()) > 2 * self.levels:
             raise Malformed(f"message has a level above {self.levels}")
         levels = self._to_buckets(torch.from_numpy(numbers).to(coding.device)).sub_(self.levels)
         ratio = min(self.bucket, size) ** 0.5 / self.levels

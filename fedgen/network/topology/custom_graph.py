@@ -76,7 +76,7 @@ def _contacts_of(given: Any, peers: int) -> nx.Graph | Matrix:
         given = given.detach().to_dense().cpu().double().numpy()
     try:
         values = given if sparse.issparse(given) else np.asarray(given, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         values = np.empty(())
     if values.shape != (peers, peers):
         shape = f" of shape {list(values.shape)}" if values.shape else ""

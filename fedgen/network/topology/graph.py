@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, replace
+from functools import cached_property
 from numbers import Real
 from typing import Any, Literal, Protocol
 
@@ -12,7 +13,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, to_device_of
 from fedgen.machine.lazy_imports import csgraph, sparse
@@ -131,13 +131,13 @@ class Graph:
     def peers(self) -> int:
         return int(self.in_weights.shape[0])
 
-    @lazy_property
+    @cached_property
     def degrees(self) -> Array:
         """The in-degree int64[N] of each peer."""
         degrees: Array = np.diff(self.in_weights.indptr)
         return degrees
 
-    @lazy_property
+    @cached_property
     def symmetric(self) -> bool:
         return bool((self.in_weights != self.in_weights.T).nnz == 0)
 

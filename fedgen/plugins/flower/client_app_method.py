@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from importlib import import_module
 from math import isfinite
 from typing import Annotated, Any, ClassVar, Literal
@@ -19,7 +20,6 @@ import torch
 from pydantic import AfterValidator, Field
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.notes import Topic
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.contracts.method import Traits
@@ -159,7 +159,7 @@ def rounds_key(params: Mapping[str, Any]) -> tuple[str, int] | None:
 def _implied_settings(params: Mapping[str, Any]) -> dict[str, dict[str, object]]:
     try:
         _, rounds = rounds_key(params) or ("", 1)
-    except (AttributeError, ValueError):  # the check of the parameters explains it
+    except AttributeError, ValueError:  # the check of the parameters explains it
         rounds = 1
     return {
         "data": {"dataset": "app", "validation": 0.0},
@@ -198,12 +198,12 @@ class FlowerApp(LocalSgd):
             if is_misspelt and not isinstance(known[key], str):  # the app would take "False" for true
                 raise SettingError(f"run config: {key} is the string {value!r}; write one value, such as 0.5 or false")
 
-    @lazy_property
+    @cached_property
     def config(self) -> dict[str, Any]:
         """The `run_config` of every context."""
         return flatten_config(self.app_config) | flatten_config(self.run_config)
 
-    @lazy_property
+    @cached_property
     def _loaded(self) -> dict[str, Any]:
         return {}
 

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 from math import sqrt
 from typing import Annotated, ClassVar, Literal
@@ -15,7 +16,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Traits
 from fedgen.contracts.table import TableQuery
@@ -284,7 +284,7 @@ class Question(TableQuery, Method):
     def schema(self) -> Schema:
         return schema_of(self.run_info.table)
 
-    @lazy_property
+    @cached_property
     def summary(self) -> Summary:
         known = {column.name: column for column in self.schema.columns if column.role in ("feature", "target")}
         for name in self.columns:
@@ -302,7 +302,7 @@ class Question(TableQuery, Method):
             return Frequencies(columns[0])
         return Means(columns) if self.ask == "mean" else Correlation(columns)
 
-    @lazy_property
+    @cached_property
     def conditions(self) -> tuple[Condition, ...]:
         return conditions_of(self.where, self.schema)
 
@@ -350,7 +350,7 @@ class Question(TableQuery, Method):
             return self.summary.sums(chosen)
         return self.summary.without_small_groups(chosen, len(y), self.smallest)
 
-    @lazy_property
+    @cached_property
     def _multiplier(self) -> float:
         return multiplier_for(float(self.epsilon), self.delta)
 

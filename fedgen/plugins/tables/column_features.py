@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from math import floor, isnan, nan
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +23,7 @@ from fedgen.plugins.tables.dates import YEAR
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.schema import FILLED, Column, Schema, to_fill
 
-Values: TypeAlias = NDArray[np.floating]
+Values = NDArray[np.floating]
 
 OTHER = "other"
 """The category for undeclared values."""
@@ -218,7 +217,7 @@ def _format_cell(cell: str, column: DeclaredColumn) -> str:
     return str(kind_of(column.kind, column.name).cells(described, np.array([[float(cell)]]))[0])
 
 
-CellParser: TypeAlias = Callable[[str], tuple[float | None, str]]
+CellParser = Callable[[str], tuple[float | None, str]]
 """Maps a cell to (value, error): NaN for a missing value, and how the cell violates the schema, or ""."""
 
 

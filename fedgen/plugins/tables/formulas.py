@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import product
 from math import prod
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +14,7 @@ from numpy.typing import NDArray
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.rules import between_backquotes, quote_column
 
-Powers: TypeAlias = tuple[tuple[str, int], ...]
+Powers = tuple[tuple[str, int], ...]
 """The (column, exponent) pairs of a product, in written order; empty for a constant."""
 
 TOKEN = re.compile(

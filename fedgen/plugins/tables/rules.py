@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import eq, ge, gt, le, lt, ne
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,8 +17,8 @@ from fedgen.basics.arrays import Array
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.hours import hours_of
 
-Truth: TypeAlias = NDArray[np.bool_]
-Value: TypeAlias = str | float
+Truth = NDArray[np.bool_]
+Value = str | float
 
 SIGNS = {"=": eq, "!=": ne, "<": lt, "<=": le, ">": gt, ">=": ge}
 WORDS = ("when", "then", "and", "in")

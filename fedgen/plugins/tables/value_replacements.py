@@ -6,14 +6,14 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from fedgen.basics.notes import quoting_cells
 from fedgen.files.categories import letters, reading
 from fedgen.files.table import CellTable
 from fedgen.files.toml_json import toml_key, toml_value
 
-Same: TypeAlias = Mapping[str, str] | Literal["letters"]
+Same = Mapping[str, str] | Literal["letters"]
 """A column's replacements {cell: value}, with "" for missing, or "letters" to ignore case, accents and punctuation."""
 
 

@@ -15,7 +15,7 @@ All compiled code stays in this file, because numba's cache ignores changes to o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numba
 import numpy as np
@@ -25,8 +25,6 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Array
 from fedgen.spsa.directions import DirectionStreams
 from fedgen.streams import Words, Words32
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 BLOCKS = 64
 """The number of Philox blocks in a chunk, small enough for the L1 cache."""
@@ -94,12 +92,12 @@ def _pack_philox_inputs(streams: DirectionStreams) -> tuple[Words, Words]:
     return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.ids, np.uint64)
 
 
-def compile_helper(function: F) -> F:
+def compile_helper[F: Callable[..., Any]](function: F) -> F:
     """Apply numba.njit without a cache. The cached code of a kernel includes that of its helpers."""
     return cast(F, numba.njit(nogil=True, error_model="numpy")(function))
 
 
-def compile_cached(function: F) -> F:
+def compile_cached[F: Callable[..., Any]](function: F) -> F:
     """Apply numba.njit to a kernel that Python calls, with a disk cache for as long as that works."""
     try:
         compiled = cast(F, numba.njit(cache=True, nogil=True, error_model="numpy")(function))

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.used_settings import CHANGED_ATTRIBUTE, mark_used
 from fedgen.machine.device import HOST
 from fedgen.models.functional import TensorPlaces
@@ -156,11 +156,11 @@ class Workspace:
         if gradients:
             torch._foreach_sub_([self._views[name] for name in gradients], list(gradients.values()), alpha=lr)
 
-    @lazy_property
+    @cached_property
     def _flat_gradient(self) -> Tensor:
         return self.row.new_empty(1, self.model.parameters.size)
 
-    @lazy_property
+    @cached_property
     def _gradient_views(self) -> Tensors:
         return self.model.parameters.view(self._flat_gradient[0])
 

@@ -12,7 +12,7 @@ import pickle
 import struct
 from collections.abc import Mapping, Sequence
 from time import monotonic
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, NoReturn
 from zlib import crc32
 
 import numpy as np
@@ -26,8 +26,6 @@ from fedgen.server.pools.collective.group_failures import GroupBroken, RankFailu
 from fedgen.server.pools.collective.process_groups import ProcessGroups
 from fedgen.server.pools.collective.rank_messages import byte_view, decode, encode
 from fedgen.server.pools.system_limits import exhausted_memory
-
-Value = TypeVar("Value")
 
 HEADER_BYTES, SIGNATURE_BYTES = 2048, 32
 
@@ -93,7 +91,7 @@ class RankLink:
         self._exchanges = 0
         self.moved_bytes, self.transfer_s = 0, 0.0
 
-    def gather(self, step: str, value: Value) -> list[Value]:
+    def gather[Value](self, step: str, value: Value) -> list[Value]:
         """Return the values of all ranks. Its own is a copy too, so that all ranks have the same strides."""
         record, own = self._pack(value)
         headers = self._exchange_headers(self._sign_header(crc32(step.encode()), record, own))
@@ -104,7 +102,7 @@ class RankLink:
         arrived = zip(headers, on_host, on_device, strict=True)
         return [decode(self._record(header, bodies[0]), bodies) for header, *bodies in arrived]
 
-    def announce(self, value: Value) -> Value:
+    def announce[Value](self, value: Value) -> Value:
         """Return rank 0's value. The others send no header, so it may only follow an exchange that all have ended."""
         with breaking_group():
             record, own = self._pack(None if self.rank else value)
@@ -143,7 +141,7 @@ class RankLink:
         self.gather(FAILURE, pickle.dumps(error))
         raise AssertionError
 
-    def swap(self, step: str, values: Mapping[int, Value]) -> list[Value]:
+    def swap[Value](self, step: str, values: Mapping[int, Value]) -> list[Value]:
         """Send {rank: value}, and return the values that were sent to this rank, in the order of their senders."""
         messages = {rank: encode(values[rank]) for rank in sorted(values)}
         own = [
@@ -162,7 +160,7 @@ class RankLink:
         arrived = zip(tables, *buffers, strict=True)
         return [decode(table[self.rank][0], bodies) for table, *bodies in arrived if self.rank in table]
 
-    def transpose(
+    def transpose[Value](
         self, step: str, tables: Sequence[Tensor], size: int, width: int, label: Value
     ) -> tuple[Tensor, list[tuple[int, Value]]]:
         """Give rank r the columns from r * width of all ranks' tables [m, size], at least one of which has rows.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
 from time import monotonic
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 from weakref import finalize
 
 import torch
@@ -31,12 +31,10 @@ from fedgen.machine_faults import MachineFault, check_machine
 from fedgen.parameters import canonical
 from fedgen.rows import chunk_gram, columns_of
 from fedgen.server.pools.collective.rank_link import RankLink
-from fedgen.server.pools.pool import Interrupt, Item, Kept, Result, Shared, StopRequested, TaskItems
+from fedgen.server.pools.pool import Interrupt, StopRequested, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, compute_slices
 from fedgen.server.pools.transport import Chunks, NodeSums, Transport
 from fedgen.server.pools.worker_output import RECORDER
-
-Record = TypeVar("Record")
 
 
 class RankValueKey(NamedTuple):
@@ -79,7 +77,7 @@ class RankPool:
         self.computing_s, self.progress = 0.0, (0.0, 0, 0)
         self._agreed_numbers = count(-(number << 32) - 1, -1)
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -119,7 +117,9 @@ class RankPool:
         by_rank = [iter(results) for results, _ in replies]
         return iter([next(by_rank[rank]) for rank in ranks])
 
-    def _run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
+    def _run[Shared, Item, Result](
+        self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item
+    ) -> Result:
         while True:
             try:
                 return self._worker.run(task, shared, item)
@@ -131,7 +131,7 @@ class RankPool:
         finalize(ref, self._values.pop, ref.value.number, None).atexit = False
         return ref
 
-    def on_own(self, work: Callable[[], Result]) -> Result:
+    def on_own[Result](self, work: Callable[[], Result]) -> Result:
         """Do work that differs between the ranks, and must therefore not draw from their shared secret."""
         began = monotonic()
         try:
@@ -143,7 +143,7 @@ class RankPool:
         finally:
             self.computing_s += monotonic() - began
 
-    def gather_own(self, step: str, work: Callable[[], Result]) -> list[Result]:
+    def gather_own[Result](self, step: str, work: Callable[[], Result]) -> list[Result]:
         """Return the results of all ranks' `work`, or raise the first error on all of them, so that all handle it."""
         own: Result | Exception
         try:
@@ -158,7 +158,7 @@ class RankPool:
                 raise result
         return results
 
-    def run_once(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
+    def run_once[Result](self, work: Callable[[Collect], Result], collect: Collect) -> Result:
         """Implement `fedgen.basics.run_once.run_once`: rank 0 works, and the others send their stripes if it asks."""
 
         def ask_and_collect() -> Tensor:
@@ -182,12 +182,12 @@ class RankPool:
         finally:
             self.collects_on_first = False
 
-    def hold(self, value: Kept, rank: int) -> RemoteRef[Kept]:
+    def hold[Kept](self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep the `value` that `rank` passes, and return its handle on all ranks."""
         self.lendable += 1
         return self.hold_for_owner(value, rank)
 
-    def hold_for_owner(self, value: Kept, rank: int) -> RemoteRef[Kept]:
+    def hold_for_owner[Kept](self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep a value like `hold`, for tasks on that rank only."""
         number = next(self._agreed_numbers)
         ref: RemoteRef[Any] = RemoteRef(RankValueKey(rank, number), str(rank))
@@ -201,13 +201,13 @@ class RankPool:
         self.lendable -= len(handles)
         return [self._values.pop(ref.value.number) for ref in handles if ref.value.rank == self.link.rank]
 
-    def value_of(self, ref: RemoteRef[Kept]) -> Kept:
+    def value_of[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         """Return a value that this rank holds."""
         key: Any = ref.value
         value: Kept = self._values[key.number]
         return value
 
-    def localise(self, record: Record) -> Record:
+    def localise[Record](self, record: Record) -> Record:
         """Put values in the place of a record's handles, as `Worker.run` needs them. Their owners send the others'."""
         record, link = portable(record), self.link
         borrowed: dict[RankValueKey, Any] = {}
@@ -225,7 +225,7 @@ class RankPool:
             record, RankValueKey, lambda key: borrowed[key] if key in borrowed else self._values[key.number]
         )
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         key: Any = ref.value
         own: Any = self.value_of(ref) if key.rank == self.link.rank else None
         values: list[Kept] = self.link.gather(f"fetch {key}", own)

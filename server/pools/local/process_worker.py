@@ -79,7 +79,7 @@ def serve(worker: Worker, link: socket.socket) -> None:
     SharedMessage.open_files = 0  # a forked worker has its own budget besides the files that it has inherited
     try:
         _compute_blocks(worker, link)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return
     except OSError as error:
         send(link, error)

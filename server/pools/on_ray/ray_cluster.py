@@ -16,7 +16,6 @@ from pathlib import Path
 from time import monotonic
 from traceback import clear_frames
 from types import ModuleType
-from typing import TypeVar
 from uuid import uuid4
 
 import grpc
@@ -145,13 +144,11 @@ def cluster_gpus(address: str | None) -> int:
         connection.leave()
 
 
-Answer = TypeVar("Answer")
-
 ANSWER_S = 60.0
 """The time that a node has to answer `ask_nodes`."""
 
 
-def ask_nodes(address: str | None, question: Callable[[], Answer]) -> list[Answer]:
+def ask_nodes[Answer](address: str | None, question: Callable[[], Answer]) -> list[Answer]:
     """Call a function on every node, without taking a CPU. A node that fails or does not answer is left out."""
     connection = connect(address, 1)
     try:
@@ -176,8 +173,6 @@ def use_assigned_gpu(ray: ModuleType) -> None:
     for gpu_id in ray.get_gpu_ids()[:1]:
         use_gpu(str(gpu_id))
 
-
-Record = TypeVar("Record")
 
 PROBE_S = 5.0
 CLIENT = "ray://"
@@ -569,7 +564,7 @@ def on_own_host(received: Tensor | OnGpu) -> Tensor:
     return _to_tensor(received.array) if isinstance(received, OnGpu) else received
 
 
-def on_own_gpu(record: Record) -> Record:
+def on_own_gpu[Record](record: Record) -> Record:
     """Copy the received tensors of other GPUs to this worker's GPU."""
     return with_leaves(record, OnGpu, _to_tensor)
 

@@ -24,7 +24,7 @@ from fedgen.server.pools.on_ray.ray_cluster import is_reachable
 from fedgen.server.pools.on_ray.ray_pool import POLL_S, RayPool
 from fedgen.server.pools.on_ray.ray_supervisor import PATIENCE_S, SUPERVISE_S, WorkerSlot
 from fedgen.server.pools.on_ray.ray_workers import in_short
-from fedgen.server.pools.pool import BlockFailure, Item, Node, Result, Shared, WorkLost
+from fedgen.server.pools.pool import BlockFailure, Node, WorkLost
 from fedgen.server.pools.worker_output import show_output
 
 LEAVE_S = 5.0
@@ -71,7 +71,7 @@ class RayGroup(RayPool):
     def room_bytes(self, nodes: Sequence[Node]) -> int | None:
         return sys.maxsize  # the ranks cannot read the coordinator's files
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],

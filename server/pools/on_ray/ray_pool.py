@@ -20,19 +20,7 @@ from fedgen.machine_faults import MachineFault
 from fedgen.server.pools.on_ray.ray_broadcast import Broadcasts, Ref, SharedInput
 from fedgen.server.pools.on_ray.ray_supervisor import OUTPUT_S, RaySupervisor, SentBlock, WorkerSlot
 from fedgen.server.pools.on_ray.ray_workers import TaskResult, cause_of, end_idle_workers, fitting_workers, lost
-from fedgen.server.pools.pool import (
-    BlockFailure,
-    Interrupt,
-    Item,
-    Kept,
-    Node,
-    OnEvent,
-    Result,
-    Shared,
-    TaskItems,
-    Usage,
-    WorkLost,
-)
+from fedgen.server.pools.pool import BlockFailure, Interrupt, Node, OnEvent, TaskItems, Usage, WorkLost
 from fedgen.server.pools.verification.comparison import Verification, code_to_verify, trial_on_worker
 from fedgen.server.pools.verification.verdicts import verify_once
 from fedgen.server.pools.worker_output import show_output
@@ -123,7 +111,7 @@ class RayPool(RaySupervisor):
         """Take one step without any items, in which new workers are greeted."""
         self._step(MapJob([], SharedInput(b"", {}), 0, deque()))
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -154,7 +142,7 @@ class RayPool(RaySupervisor):
         """Return how much client state may stay with the workers; None if that is the coordinator's memory."""
         return sum(node.store_bytes for node in nodes) // 2 or None
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         handle: Ref = ref.value
         began = monotonic()
         while not self._ray.wait([handle], timeout=POLL_S)[0]:

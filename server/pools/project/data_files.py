@@ -65,7 +65,7 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
             else:
                 places = {each: _absolute(locate(folder, each, key="")) for each in matches or [name]}
             groups = dict(zip(places, selection.select([*map(file_of, places.values())]), strict=True))
-        except (SettingError, OSError):  # it names no file, or the run reports that
+        except SettingError, OSError:  # it names no file, or the run reports that
             continue
         except StaysBehind as reason:
             left_out[str(_absolute(Path(name)) if matches else places[name])] = str(reason)

@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from threading import get_ident
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fedgen.basics.used_settings import forget_used, mark_used, used_settings
 from fedgen.clients.project import auditing
@@ -33,8 +33,6 @@ from fedgen.server.pools.forks import detach_descriptors, fork, why_no_fork
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.verification.user_state import find_irreversible, is_shared_memory, restoring, without_logging
 
-Result = TypeVar("Result")
-
 POLL_S = 0.25
 
 IDLE_S = 5.0
@@ -45,7 +43,7 @@ class GivenUp(BaseException):
     """The code cannot be tried without effects, for the reason in the argument. It passes `except Exception`."""
 
 
-def run_isolated(work: Callable[[], Result], reach: Reach, timeout_s: float, interrupt: Interrupt) -> Result:
+def run_isolated[Result](work: Callable[[], Result], reach: Reach, timeout_s: float, interrupt: Interrupt) -> Result:
     """Return the result of `work`, or raise its exception or `GivenUp`. `reach` is what it may change."""
     if any(map(is_shared_memory, reach.objects)):
         raise GivenUp("your code may write to shared memory or a memory-mapped file")
@@ -100,7 +98,7 @@ def _receive(connection: Connection, pid: int, timeout_s: float, interrupt: Inte
         raise GivenUp("its process ended") from None
 
 
-def _run_and_restore(work: Callable[[], Result], reach: Reach) -> Result:
+def _run_and_restore[Result](work: Callable[[], Result], reach: Reach) -> Result:
     if irreversible := find_irreversible(reach.objects):
         raise GivenUp(f"your code uses {irreversible}, whose state cannot be restored")
     if reach.unimported:

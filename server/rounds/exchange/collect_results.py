@@ -31,7 +31,7 @@ from fedgen.contracts import Rows
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
 from fedgen.server.formatting import round_name
-from fedgen.server.pools.pool import BlockFailure, Result, Shared, TaskItems
+from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_plans import Plan
 from fedgen.server.rounds.exchange.block_planner import RowPlanner, SumPlanner
@@ -196,7 +196,7 @@ class ResultCollector:
         return None if total is None else StripeSums.of(total, total_weight)
 
 
-def map_blocks(
+def map_blocks[Shared, Result](
     session: Session,
     task: Callable[[Federation, Shared, BlockClients], Result],
     shared: Shared,

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, decide
 from fedgen.aggregation.filtering import with_all_rows
-from fedgen.basics.run_once import Collect, Result, run_once
+from fedgen.basics.run_once import Collect, run_once
 from fedgen.basics.used_settings import CENTRAL_NOISE_KEYS, RULE_KEYS, mark_used
 from fedgen.contracts import Aggregation, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
@@ -97,7 +97,7 @@ class RowDerivation:
         self.record.aggregate_count += 1
         return aggregation
 
-    def run_on_one_server(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
+    def run_on_one_server[Result](self, work: Callable[[Collect], Result], collect: Collect) -> Result:
         """Implement `Inbox.once`: return work(collect), where collect() fetches all received rows.
 
         With the collective transport, every worker runs a copy of the server. Only one does the work, so the others

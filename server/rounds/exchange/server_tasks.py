@@ -15,7 +15,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.formatting import round_name
-from fedgen.server.pools.pool import BlockFailure, Result, results_or_raise
+from fedgen.server.pools.pool import BlockFailure, results_or_raise
 from fedgen.server.rounds.session import Session
 from fedgen.training.learner import Learner
 
@@ -48,14 +48,16 @@ def server_keeps_client_state(broadcast: Broadcast) -> bool:
     return broadcast.reduce == "derive"
 
 
-def call_on_worker_gpu(session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+def call_on_worker_gpu[Result](
+    session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors
+) -> Result:
     """Implement `Inbox.on_gpu` as a task of a worker, for which Ray has reserved the GPU."""
     results = session.pool.map(_call_with_learner, [function], tensors)
     (result,) = results_or_raise(results, f"{round_name(session.run_state.round)}: the server could not train")
     return result
 
 
-def _call_with_learner(
+def _call_with_learner[Result](
     federation: Federation, tensors: Tensors, function: Callable[[Learner, Tensors], Result]
 ) -> Result:
     return function(federation.learner, tensors)

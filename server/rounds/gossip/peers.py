@@ -19,7 +19,7 @@ from fedgen.contracts import Aggregation, Inbox
 from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure, FindPrefetches, Item, Result, TaskItems
+from fedgen.server.pools.pool import BlockFailure, FindPrefetches, TaskItems
 from fedgen.server.rounds.block_plans import Plan, run_plans
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.storage.peer_storage import PeerStorage
@@ -77,7 +77,7 @@ def _append_updates(components: Components, peers: Tensor, models: Tensor, updat
     return {MODEL: torch.cat([models, updates.to(models)], dim=1)}
 
 
-def build_plan_items(
+def build_plan_items[Item](
     session: Session,
     plans: list[Plan],
     blocks: list[Tensor],
@@ -99,7 +99,7 @@ def build_plan_items(
     return TaskItems(count=len(plans), make=make_item, nodes=nodes, sizes=sizes, find_prefetches=find_prefetches)
 
 
-def run_plans_by_block(
+def run_plans_by_block[Result](
     plans: list[Plan], run: Callable[[list[Plan]], Iterator[list[Result] | BlockFailure]]
 ) -> dict[int, Result | BlockFailure]:
     """Run the plans, and return the result of each block by its number."""

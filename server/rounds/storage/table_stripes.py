@@ -33,7 +33,7 @@ from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.rows import apply, columns_of
-from fedgen.server.pools.pool import Item, Pool, Result, Shared, TaskItems, results_or_raise
+from fedgen.server.pools.pool import Pool, TaskItems, results_or_raise
 from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, compute_slices
 from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.storage.peer_storage import concatenate_tables
@@ -105,7 +105,7 @@ def replace_in_stripes(rows: SlicedRows, positions: Tensor, replacements: Sliced
     return replace(rows, chunks_by_stripe=chunks_by_stripe, functions=(swap,))
 
 
-def run_on_nodes(
+def run_on_nodes[Shared, Item, Result](
     pool: Pool,
     task: Callable[[Any, Shared, Item], Result],
     items: Sequence[Item],

@@ -303,7 +303,7 @@ def try_report(folder: Path, records: Sequence[RoundRecord], observers: Observer
 
     try:
         return write_report(folder, known_records=records)
-    except (Unwritable, Unavailable, TakenOver):
+    except Unwritable, Unavailable, TakenOver:
         raise
     except Exception as error:
         raise_unless_custom()
@@ -318,7 +318,7 @@ def client_sha256(run_state: RunState, state: State) -> str | None:
     try:
         kept = run_state.clients.pieces()
         return digest(kept) if kept else None
-    except (Unreadable, Unavailable):
+    except Unreadable, Unavailable:
         if state != "failed":
             raise
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -12,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import sample_hashes
 from fedgen.data.embedded.embeddings import EncodedInputReader
@@ -164,7 +164,7 @@ class _Comparison:
         if leaked := _count(ids.test_set, among=ids.trained_earlier, but_not=ids.training_set):
             # Tables with few distinct values share rows by chance, as this run's training and test sets then do.
             size_ratio = max(1, len(ids.trained_earlier) / len(ids.training_set))
-            by_chance = np.isin(ids.test_set, ids.training_set).sum() * size_ratio
+            by_chance = int(np.isin(ids.test_set, ids.training_set).sum()) * size_ratio
             yield Problem(
                 f"{who} trained on {leaked:,} of this run's {len(ids.test_set):,} test samples, so the test metrics "
                 "are too optimistic; train it on data without them, with the same test set as here (data.dataset.test)",
@@ -210,7 +210,7 @@ class _Comparison:
         earlier_set, training_set, test_set = (sample_hashes(x, by_fingerprint=by_fingerprint) for x in sets)
         return _SampleIds(earlier_set[earlier_indices], training_set, test_set)
 
-    @lazy_property
+    @cached_property
     def _raw(self) -> Dataset:
         """The new run's samples before standardising and feature skew, which differ between runs."""
         return read_dataset(self.federation.experiment)

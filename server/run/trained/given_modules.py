@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
@@ -11,11 +12,10 @@ from fedgen.custom.object_names import hold_modules_again
 from fedgen.errors import SettingError
 from fedgen.migrations.stored_toml import stored_tables
 from fedgen.server.experiment_file import read_text
-from fedgen.server.run.trained.without_gpu import Command
 from fedgen.server.store.file_names import RESOLVED
 
 
-def with_given_modules(command: Command) -> Command:
+def with_given_modules[Command: Callable[..., Any]](command: Command) -> Command:
     """Decorate a command whose first argument is a run, or its folder, to hold that run's modules meanwhile."""
 
     @wraps(command)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.errors import SettingError
@@ -16,8 +16,6 @@ from fedgen.machine.device import has_gpu
 from fedgen.migrations.stored_toml import stored_tables
 from fedgen.server.experiment_file import read_text
 from fedgen.server.store.file_names import RESOLVED
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 CUSTOM_NAME = re.compile(r"\w:\w")
 
@@ -32,7 +30,7 @@ def gpu_of_custom_model(folder: Path) -> str:
     return ""
 
 
-def also_without_gpu(command: Command) -> Command:
+def also_without_gpu[Command: Callable[..., Any]](command: Command) -> Command:
     """Decorate a command whose first argument is a run, or its folder, to use `cuda_as_host` if its GPU is not here."""
 
     @wraps(command)

@@ -76,7 +76,7 @@ class PoolProcess:
         """Return the next message, or None if the process has died."""
         try:
             message: RunMessage = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return None
         self.has_loaded_data = self.has_loaded_data or isinstance(message, Progress)
         if self.hang_watch is not None:

@@ -199,7 +199,7 @@ def _receive(connection: Connection, jobs: SimpleQueue[RunJob | ProcessCall | No
     while True:
         try:
             message: RunJob | ProcessCall | Share | None = connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os.kill(os.getpid(), signal.SIGKILL)
         if isinstance(message, Share):  # a new share of the cores, which applies to the current run at once
             vars(SHARE).update(vars(message))  # in place, as the run's worker pool reads this global

@@ -12,9 +12,9 @@ import tempfile
 import weakref
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
@@ -41,7 +41,7 @@ class StudyProject:
         for_cluster = any(map(uses_cluster, experiments))
         self.initial_snapshot = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
 
-    @lazy_property
+    @cached_property
     def _snapshot_with_variables(self) -> ProjectSnapshot:
         """A snapshot with the variables, whose files are still those from the study's start."""
         initial = self.initial_snapshot
@@ -51,7 +51,7 @@ class StudyProject:
         current = take_snapshot(self._experiments, self._search_path, for_cluster=False)
         return replace(current, files={**current.files, **initial.files}, inputs=initial.inputs)
 
-    @lazy_property
+    @cached_property
     def verdict_folder(self) -> Path:
         """A private folder for the results of the runs' comparisons with workers, which is removed with this object."""
         folder = tempfile.mkdtemp(prefix="fedgen-verdicts-")

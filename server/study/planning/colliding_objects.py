@@ -62,7 +62,7 @@ def _is_same_object(first: object, second: object) -> bool:
     if type(first) is dict and type(second) is dict:
         return first.keys() == second.keys() and all(_is_same_object(first[key], second[key]) for key in first)
     if type(first) is list and type(second) is list:
-        return len(first) == len(second) and all(map(_is_same_object, first, second))
+        return len(first) == len(second) and all(map(_is_same_object, first, second, strict=True))
     return first is second
 
 

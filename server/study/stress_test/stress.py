@@ -197,7 +197,7 @@ def _suite_version(folder: Path) -> int:
     """Return the version of the suite with which a test in this folder has finished, or else the current one."""
     try:
         stored = int(json.loads(read_bytes(folder / file_names.STRESS))["version"])
-    except (OSError, ValueError, LookupError, TypeError):  # a damaged result is written again
+    except OSError, ValueError, LookupError, TypeError:  # a damaged result is written again
         return VERSION
     return min(max(stored, OLDEST_VERSION), VERSION)
 

@@ -47,7 +47,7 @@ def without(records, *columns):
 
 
 def pairs(label=lambda row: row % 2):
-    encoded = map(word_tokenizer(pairs=True), texts(8), texts(8, seed=1))
+    encoded = map(word_tokenizer(pairs=True), texts(8), texts(8, seed=1), strict=False)
     return [{**each, "label": label(row)} for row, each in enumerate(encoded)]
 
 

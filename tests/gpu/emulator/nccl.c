@@ -218,6 +218,14 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) { return ncclCommAbort(comm); }
 
 ncclResult_t ncclCommFinalize(ncclComm_t comm) { return ncclSuccess; }
 
+// Registration only speeds up real transfers.
+ncclResult_t ncclCommRegister(const ncclComm_t comm, void *buffer, size_t size, void **handle) {
+    *handle = buffer;
+    return ncclSuccess;
+}
+
+ncclResult_t ncclCommDeregister(const ncclComm_t comm, void *handle) { return ncclSuccess; }
+
 ncclResult_t ncclCommCount(ncclComm_t comm, int *size) {
     *size = comm->size;
     return ncclSuccess;

@@ -20,6 +20,7 @@ from paths import ROOT
 
 from fedgen import registry
 from fedgen.errors import SettingError
+from fedgen.plugins.flower.private import set_message_id
 from fedgen.server.flower import RuleStrategy
 
 NODES = 7
@@ -86,6 +87,7 @@ class MemoryGrid(Grid):
         TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
         self.lie, self.twice, self.app = lie, twice, client_app
         self.contexts = {node: self.context(node) for node in range(1, nodes + 1)}
+        self.pushed: list[Message] = []
 
     @staticmethod
     def context(node: int) -> Context:
@@ -104,6 +106,15 @@ class MemoryGrid(Grid):
             replies += [self.lie(reply) if attacker else reply] * (2 if attacker and self.twice else 1)
         return replies
 
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        self.pushed = list(messages)
+        for number, message in enumerate(self.pushed):
+            set_message_id(message, str(number))
+        return [message.metadata.message_id for message in self.pushed]
+
+    def pull_messages(self, *_: Any, **__: Any) -> list[Message]:
+        return self.send_and_receive(self.pushed)
+
     def get_node_ids(self) -> Iterable[int]:
         return list(self.contexts)
 
@@ -111,7 +122,7 @@ class MemoryGrid(Grid):
         raise NotImplementedError
 
     run = property(unused)
-    set_run = create_message = push_messages = pull_messages = unused
+    set_run = create_message = unused
 
 
 @pytest.mark.parametrize(("name", "words"), [("flower_app", ["accuracy"]), ("flower_ggeur", ["without", "after"])])
@@ -232,7 +243,7 @@ def test_an_inflated_sample_count_does_not_control_the_model() -> None:
 def test_too_few_replies_skip_the_round_and_keep_the_model(caplog: pytest.LogCaptureFixture) -> None:
     result = run_strategy(RuleStrategy("krum", f=3), MemoryGrid())
     assert "Round skipped: 7 replies, the rule needs 9 for f = 3" in caplog.text
-    assert not result.arrays, "no round has changed the model"
+    assert not model(result).any(), "no round has changed the model"
 
 
 def test_updates_above_the_norm_limit_are_left_out(caplog: pytest.LogCaptureFixture) -> None:

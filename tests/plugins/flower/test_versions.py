@@ -24,23 +24,23 @@ def load(request, monkeypatch):
 
 
 def test_an_older_version_is_refused(load):
-    with pytest.raises(SettingError, match=r"1\.25\.0 is installed.*flwr 1\.41 to 1\.42.*pip install"):
+    with pytest.raises(SettingError, match=r"1\.25\.0 is installed.*flwr 1\.47.*pip install"):
         load("1.25.0")
 
 
 def test_only_a_newer_version_gets_a_warning_and_only_one(load, caplog):
-    for installed in ("1.41.0", "1.42.3", "1.100.0.dev1", "1.100.0.dev1"):
+    for installed in ("1.47.0", "1.47.3", "1.100.0.dev1", "1.100.0.dev1"):
         load(installed)
     (message,) = caplog.messages
     assert message.startswith("warning: flwr 1.100.0.dev1 is installed")
 
 
 def test_a_newer_version_without_a_needed_name_is_refused(load, monkeypatch):
-    monkeypatch.delattr("flwr.common.constant.ErrorCode")
-    with pytest.raises(SettingError, match=r"1\.43\.0 lacks a name.*ErrorCode.*pip install"):
-        load("1.43.0")
+    monkeypatch.delattr("flwr.app.Message")
+    with pytest.raises(SettingError, match=r"1\.48\.0 lacks a name.*Message.*pip install"):
+        load("1.48.0")
 
 
-def test_ci_installs_the_oldest_and_the_newest_version():
-    for file, tested in (("constraints.txt", versions.OLDEST), ("Makefile", versions.NEWEST)):
-        assert re.findall(r"flwr==(\d+)\.(\d+)", (ROOT / file).read_text()) == [tuple(map(str, tested))]
+def test_the_tested_version_is_installed_and_required():
+    for file, pattern in (("constraints.txt", r"flwr==(\d+)\.(\d+)"), ("pyproject.toml", r"flwr>=(\d+)\.(\d+)")):
+        assert re.findall(pattern, (ROOT / file).read_text()) == [tuple(map(str, versions.TESTED))]

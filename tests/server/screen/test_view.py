@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import cProfile
 import io
 import math
 import sys
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from call_counts import count_calls
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.cells import cell_len
@@ -575,8 +575,6 @@ def test_the_best_round_is_found_without_searching_all_rounds():
     view, calls = PlainView(io.StringIO(), Clock()), []
     view.start(plan(2000))
     for number in range(501):
-        with cProfile.Profile() as profile:
-            view.round(record(number, number % 7 / 10))
-        calls.append(sum(entry.callcount for entry in profile.getstats()))
+        calls.append(count_calls(view.round, record(number, number % 7 / 10))[1])
         assert view.tally.chosen("accuracy") == select_round("accuracy", view.tally.histories, WAYS)
     assert calls[500] < 1.1 * calls[50]

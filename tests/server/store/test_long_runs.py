@@ -1,12 +1,12 @@
 """What a round, a checkpoint, a stop and a resume read and write does not grow with the run or its idle clients."""
 
-import cProfile
 import json
 import pickle
 from pathlib import Path
 
 import pytest
 import torch
+from call_counts import count_calls
 from simulated_cluster import simulate
 from stopping import StopAfter
 
@@ -74,13 +74,13 @@ def test_a_file_of_client_state_is_closed_once_per_checkpoint(tmp_path, monkeypa
 
 
 def test_a_commit_costs_the_same_after_many_rounds():
-    store, calls = ClientStore(), []
-    for client in range(301):
-        profile = cProfile.Profile()
-        with profile:
-            store.commit(torch.tensor([client]), {"a": torch.ones(1, 3)})
-            store.settle()
-        calls.append(sum(entry.callcount for entry in profile.getstats()))
+    store = ClientStore()
+
+    def commit(client):
+        store.commit(torch.tensor([client]), {"a": torch.ones(1, 3)})
+        store.settle()
+
+    calls = [count_calls(commit, client)[1] for client in range(301)]
     assert calls[300] <= calls[10]
 
 

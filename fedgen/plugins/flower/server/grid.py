@@ -109,9 +109,13 @@ class SimulatedGrid(Grid):
         return [private.FIRST_NODE + client for client in range(len(self._states))]
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        copies = list(map(deepcopy, messages))  # the ServerApp may change them before they are delivered
+        messages = list(messages)
         with self._lock:
-            return self._push(copies)
+            # The ServerApp may change its messages before they are delivered, and finds their replies by their ids.
+            ids = self._push(map(deepcopy, messages))
+        for message, message_id in zip(messages, ids, strict=True):
+            private.set_message_id(message, message_id)
+        return ids
 
     def _push(self, messages: Iterable[Message]) -> list[str]:
         ids = []
@@ -124,12 +128,17 @@ class SimulatedGrid(Grid):
         self._polled_s = 0.0
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+    def pull_messages(
+        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
+    ) -> list[Message]:
+        """Return the replies to these messages, or to all. `Grid` has two names for the ids."""
+        ids = message_ids if reply_to_message_ids is None else reply_to_message_ids
         with self._lock, own_global_generators():
             for batch in self._batches():
                 replies = self._exchange(batch, self._deliver)
                 self._replies |= {sent.metadata.message_id: reply for sent, reply in zip(batch, replies, strict=True)}
-            return [self._replies.pop(each) for each in list(message_ids) if each in self._replies]
+            wanted = list(self._replies if ids is None else ids)
+            return [self._replies.pop(each) for each in wanted if each in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Deliver all messages. The timeout is ignored, as the result must not depend on the machine's speed."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import isfinite
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.clients.cohort import BlockReport, ExchangeInputs, SentUpdates
 from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import Aggregation, Broadcast, Inbox, PrivacyCost
@@ -62,7 +62,7 @@ class Gate:
     legacy_epsilon: Callable[[], float]
     knows_peers: bool
 
-    @lazy_property
+    @cached_property
     def policy(self) -> Policy:
         return Policy.of(self.federation.experiment, self.allow)
 
@@ -170,12 +170,12 @@ class Gate:
         """Whether the method only collects statistics, so that the shapes of its state change between rounds."""
         return bool(self.federation.method_traits.one_shot)
 
-    @lazy_property
+    @cached_property
     def initial_state(self) -> Tensors:
         """The initial state of the method."""
         return self.federation.method.initial_state(0)
 
-    @lazy_property
+    @cached_property
     def rounds(self) -> list[int]:
         """The rounds in which this site takes part; all rounds if the server draws cohorts by Poisson sampling."""
         federation = self.federation
@@ -187,7 +187,7 @@ class Gate:
             return [*every]
         return [round for round in every if self.client in self.members(round)]
 
-    @lazy_property
+    @cached_property
     def evaluation_rounds(self) -> list[int]:
         """The rounds before which sites evaluate the model and report their metrics.
 
@@ -276,12 +276,12 @@ class Gate:
         numbers = {name: [DTYPES[value.dtype], float(value[0])] for name, value in metrics.items()}
         return {"metrics": numbers, "noisy_steps": update.noisy_steps}
 
-    @lazy_property
+    @cached_property
     def plan(self) -> dict[int, Costs]:
         """The planned cost of the answer in each round."""
         return {round: costs_of(self._planned_cost(round)) for round in self.rounds}
 
-    @lazy_property
+    @cached_property
     def planned_costs(self) -> Costs:
         return sum(self.plan.values(), Costs())
 
@@ -375,7 +375,7 @@ class Gate:
                 "needs; have its operator accept it again, or start another experiment"
             )
 
-    @lazy_property
+    @cached_property
     def run_budget(self) -> Allowance:
         """The privacy budget that the experiment sets for one run."""
         section = self.federation.experiment.privacy
@@ -383,7 +383,7 @@ class Gate:
         target = max(composed_epsilon(costs, section.delta), section.budget if isfinite(section.budget) else 0.0)
         return Allowance(target, section.delta, costs)
 
-    @lazy_property
+    @cached_property
     def _site_budget(self) -> Allowance:
         """The privacy budget of all runs together, less what was spent before the ledger existed."""
         return Allowance((self.allow.epsilon or 0.0) - self.legacy_epsilon(), self.allow.delta, Costs())

@@ -5,12 +5,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
 from fedgen.clients.evaluate import StateToEvaluate, measure_clients
 from fedgen.errors import FedgenError
@@ -55,16 +54,16 @@ class JoinedRun:
     def federation(self) -> Federation:
         return self.gate.federation
 
-    @lazy_property
+    @cached_property
     def _sums(self) -> SiteAggregation:
         return SiteAggregation(self.file.key, self.manifest, self.gate, self.log)
 
-    @lazy_property
+    @cached_property
     def _replica(self) -> SiteReplica:
         """The site's copy of the state, for methods in which sites apply the updates themselves."""
         return SiteReplica.begin(self.federation)
 
-    @lazy_property
+    @cached_property
     def _mailbox(self) -> Mailbox:
         return Mailbox(Peer(self.federation, self.gate.client), self.manifest, private_key(self.file.key))
 

@@ -22,6 +22,7 @@ import json
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -35,7 +36,6 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.plugins.sites.client.encryption import ZERO_NONCE, derive_key, sign_message, verify_signature
 from fedgen.plugins.sites.client.offer import Refused
@@ -137,7 +137,7 @@ class Participant:
     _received: Mapping[int, bytes] = field(default_factory=dict)
     _survivors: Sequence[int] | None = None
 
-    @lazy_property
+    @cached_property
     def advertised(self) -> PublicKeys:
         """Round 0, AdvertiseKeys: two new public keys with their signature."""
         channel, key = (each.public_key().public_bytes_raw() for each in (self._channel, self.seeds.pair_key))
@@ -245,7 +245,7 @@ class Participant:
             },
         }
 
-    @lazy_property
+    @cached_property
     def _shares(self) -> dict[int, bytes]:
         """The shares for each member v: b_{u,v} followed by s^SK_{u,v}."""
         members = self.parameters.members

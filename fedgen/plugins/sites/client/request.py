@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -15,8 +15,6 @@ from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.plugins.sites.client.offer import Offer, RunManifest
 from fedgen.version import PROTOCOL, __version__
 from fedgen.wire import DTYPES, Malformed, bundle, unbundle
-
-Agreed = TypeVar("Agreed", Offer, RunManifest)
 
 ADVERTISE_KEYS, SHARE_KEYS, CONSISTENCY_CHECK, UNMASKING = SUM_STEPS = (
     "sum keys",
@@ -125,7 +123,7 @@ def version_mismatch(theirs: Mapping[str, Any], there: str, here: str) -> str:
     )
 
 
-def parse_agreement(head: Mapping[str, Any], kind: type[Agreed]) -> Agreed:
+def parse_agreement[Agreed: (Offer, RunManifest)](head: Mapping[str, Any], kind: type[Agreed]) -> Agreed:
     """Parse the offer or the run manifest in a request. Raises Malformed."""
     name = KEYS[kind]
     try:

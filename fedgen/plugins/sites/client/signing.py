@@ -45,7 +45,7 @@ class Signer:
     def read(cls, key: Path, certificate: Path) -> Signer:
         try:
             private = load_pem_private_key(key.read_bytes(), None)
-        except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
+        except OSError, ValueError, TypeError, UnsupportedAlgorithm:
             private = None
         if not isinstance(private, ec.EllipticCurvePrivateKey):
             raise SettingError(
@@ -72,7 +72,7 @@ def is_signed(content: bytes, signature: object, root: bytes, address: str) -> b
         if not isinstance(key, ec.EllipticCurvePublicKey):
             return False
         key.verify(value, content, ALGORITHM)
-    except (InvalidSignature, VerificationError, UnsupportedAlgorithm, TypeError, ValueError):
+    except InvalidSignature, VerificationError, UnsupportedAlgorithm, TypeError, ValueError:
         return False
     return True
 

@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, ValidationError
 from pydantic_core import PydanticCustomError
@@ -19,8 +19,6 @@ from fedgen.files.toml_json import read_toml
 from fedgen.files.workbook import file_of
 from fedgen.settings.choice import Count, Section
 from fedgen.settings.error_messages import explain
-
-Read = TypeVar("Read", bound=Section)
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 
@@ -130,7 +128,7 @@ class SiteFile:
         return self.path.parent / Path(name).expanduser()
 
 
-def read_section(path: Path, kind: type[Read], remedy: str) -> Read:
+def read_section[Read: Section](path: Path, kind: type[Read], remedy: str) -> Read:
     """Read a whole TOML file as one section. If the file is missing, the SettingError ends with `remedy`."""
     try:
         text = read_text(path).content

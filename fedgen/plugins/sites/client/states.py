@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cached_property
 from math import isfinite
 from pathlib import Path
 from secrets import token_bytes
@@ -19,7 +20,6 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.errors import FedgenError, PicklableException, SettingError, suggest
@@ -88,7 +88,7 @@ class StateFolder:
 
     home: Path
 
-    @lazy_property
+    @cached_property
     def ledger(self) -> SiteLedger:
         return SiteLedger(self.home / FILE)
 

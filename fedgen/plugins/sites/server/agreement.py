@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from statistics import mean
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
@@ -287,7 +287,7 @@ def check_reply(name: str, reply: Mapping[str, Any]) -> Mapping[str, Any]:
 class ServerFederation(Federation):
     """The federation of a server that has only its own samples, and the counts that the sites have reported."""
 
-    @lazy_property
+    @cached_property
     def real_indices(self) -> Tensor:
         return self.client_split.held_out
 

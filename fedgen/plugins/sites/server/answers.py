@@ -85,7 +85,7 @@ def measures_of(answer: Answer | str) -> dict[str, float]:
         return {}
     try:
         return {name: float(value[0]) for name, value in unbundle(answer.message)[1].items()}
-    except (Malformed, IndexError, ValueError):
+    except Malformed, IndexError, ValueError:
         return {}
 
 

@@ -127,7 +127,7 @@ class SecureRound:
                 self.updates[member] = update
             except Malformed as error:
                 self.lost[member] = str(error)
-            except (KeyError, RuntimeError):
+            except KeyError, RuntimeError:
                 self.lost[member] = "answer has no masked input"
 
 

@@ -44,7 +44,7 @@ from fedgen.plugins.sites.server.answers import (
 )
 from fedgen.plugins.sites.server.secure_aggregation import SecureAggregation
 from fedgen.server.metric_directions import reported_metrics
-from fedgen.server.pools.pool import BlockFailure, Interrupt, Item, Kept, OnEvent, Result, SerialPool, Shared
+from fedgen.server.pools.pool import BlockFailure, Interrupt, OnEvent, SerialPool
 from fedgen.wire import Malformed, bundle, decode
 
 POLL_S = 0.2
@@ -84,7 +84,7 @@ class SitePool:
         )
         self._server_metrics = {name for name in reported_metrics(federation) if not name.startswith("train_")}
 
-    def map(
+    def map[Shared, Item, Result](
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
@@ -100,7 +100,7 @@ class SitePool:
             return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(StateToEvaluate, shared)))
         return self._local_pool.map(task, items, shared, keep)
 
-    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+    def fetch[Kept](self, ref: RemoteRef[Kept]) -> Kept:
         return self._local_pool.fetch(ref)
 
     def close(self) -> None:

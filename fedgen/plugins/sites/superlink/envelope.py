@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
-from typing import TypeVar
 
 import httpx
 
@@ -28,29 +27,17 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 with importing_flower():
     from flwr.app import ConfigRecord, Message, RecordDict
     from flwr.app.message.arraychunk import ArrayChunk
-    from flwr.common.constant import ErrorCode
     from flwr.common.serde import message_to_proto
     from flwr.proto.message_pb2 import Message as ProtoMessage
     from flwr.proto.message_pb2 import ObjectTree
-    from flwr.supercore.inflatable.inflatable_object import (
-        InflatableObject,
-    )
+    from flwr.supercore.error import FlowerError
+    from flwr.supercore.inflatable.inflatable_object import InflatableObject
     from flwr.supercore.inflatable.inflatable_utils import ObjectPushError, pull_objects, push_objects
     from flwr.supercore.protobuf.client import ProtobufClient, ProtobufClientInterceptor
 
 BODY, TEXT, PARTS, SIGNATURE = "body", "told", "parts", "signature"
 
-LATE = "no answer in time"
-
 UNREADABLE = f"its answer is not a fedgen message; its version may differ from {__version__}"
-
-LOST = {
-    ErrorCode.NODE_UNAVAILABLE: "its process or network has ended",
-    ErrorCode.MESSAGE_UNAVAILABLE: LATE,
-    ErrorCode.REPLY_MESSAGE_UNAVAILABLE: LATE,
-}
-"""The reasons for the errors that the SuperLink returns in place of a site's answer."""
-
 
 CHUNK_POLL_S, MAX_CHUNK_POLL_S = 0.05, 0.25
 """The first and the longest interval between requests for a chunk that has not arrived yet."""
@@ -109,7 +96,7 @@ def push_parts(packed: Sequence[PackedMessage], wanted: Collection[str], push: C
     def push_part(number: str, content: bytes) -> None:
         try:
             push(number, content)
-        except (ObjectPushError, httpx.HTTPStatusError):
+        except ObjectPushError, httpx.HTTPStatusError, FlowerError:
             if number not in message_ids:  # the message may have been read and confirmed already
                 raise
 
@@ -144,11 +131,11 @@ def unpack(message: Message, pull: Callable[[str], bytes]) -> tuple[bytes, str]:
 def answer_in(message: Message, pull: Callable[[str], bytes]) -> Answer | str:
     """Return the answer in a message, or the reason for its absence."""
     if message.has_error():
-        return LOST.get(message.error.code) or f"{message.error.reason or 'error'} ({message.error.code})"
+        return f"{message.error.reason or 'error'} ({message.error.code})"
     try:
         body, text = unpack(message, pull)
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return UNREADABLE
     return Answer(value, body) if isinstance(value, dict) else UNREADABLE
 
@@ -160,10 +147,8 @@ The SuperLink closes connections after 5 s, which is also the default of httpx. 
 the SuperLink would seem lost.
 """
 
-Client = TypeVar("Client", bound=ProtobufClient)
 
-
-def client_of(
+def client_of[Client: ProtobufClient](
     kind: type[Client], address: str, root: bytes, interceptors: Sequence[ProtobufClientInterceptor]
 ) -> Client:
     """Return a long-lived client that trusts the certificate authority `root`."""
@@ -195,7 +180,7 @@ class HeartbeatThread:
 
     def _run(self) -> None:
         while not self._ended.wait(HEARTBEAT_PERIOD_S):
-            with suppress(httpx.HTTPError, RuntimeError):
+            with suppress(httpx.HTTPError, FlowerError, RuntimeError):
                 self._beat()
 
     def stop(self) -> None:

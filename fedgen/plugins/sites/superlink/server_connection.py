@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import httpx
 
@@ -37,6 +36,7 @@ with importing_flower():
     from flwr.proto.control_pb2 import ListNodesRequest, RegisterNodeRequest, StartRunRequest
     from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
     from flwr.proto.message_pb2 import Message as ProtoMessage
+    from flwr.proto.recorddict_pb2 import StringList
     from flwr.proto.runtime_pb2 import (
         AcquireTaskRequest,
         PullAppMessagesRequest,
@@ -56,7 +56,6 @@ with importing_flower():
     from flwr.supercore.inflatable.inflatable_utils import ObjectPullError
     from flwr.supercore.interceptors import RuntimeTokenHttpInterceptor, RuntimeVersionHttpInterceptor
     from flwr.supercore.primitives.asymmetric import public_key_to_bytes
-    from flwr.supercore.run import RunNotRunningException
     from flwr.supercore.runtime import RuntimeHttpClient
     from flwr.supercore.task_identity import TaskIdentity
     from flwr.superlink.grid import HttpGrid
@@ -164,21 +163,31 @@ class SuperLinkRun:
             push_parts(packed, receipt.objects_to_push, push)
         if any(len(body.order) > 1 for body in bodies.values()):
             free_heap()  # the memory of the chunks
-        return [*receipt.message_ids]
+        return [tree.object_id for tree in trees]
 
     def _pack_request(self, node: int, details: str, body: Body, digest: str, timeout_s: float) -> PackedMessage:
         content = body.content(details, self._signer.sign(signed_content(self._run, node, digest, details)))
         return PackedMessage.of(Message(content, node, "query", ttl=timeout_s, group_id=self._group), body)
 
-    def replies(self, message_ids: list[str]) -> list[tuple[str, Answer | str]]:
-        """Return (message id of the request, answer) for the answers that have arrived."""
+    def replies(self, asked: Mapping[str, int]) -> list[tuple[str, Answer | str]]:
+        """Return (message id of the request, answer) for the answers that have arrived.
+
+        `asked` has the node of each request, as the SuperLink lets any node reply to any message.
+        """
         with connection_errors(self._address):
-            replies = self._client.PullMessages(PullAppMessagesRequest(message_ids=message_ids))
-            return [*map(self._reply, replies.messages_list, replies.message_object_trees)]
+            pulled = self._client.PullMessages(PullAppMessagesRequest(reply_to_message_ids=StringList(vals=asked)))
+            return [
+                self._reply(reply, tree)
+                for reply, tree in zip(pulled.messages_list, pulled.message_object_trees, strict=True)
+                if reply.metadata.src_node_id == asked[reply.metadata.reply_to_message_id]
+            ]
+
+    def withdraw(self, message_id: str) -> None:
+        """Delete a request, so that a site which returns does not work on it."""
+        self._unconfirmed.append(message_id)
 
     def _reply(self, reply: ProtoMessage, tree: ObjectTree) -> tuple[str, Answer | str]:
         request = reply.metadata.reply_to_message_id
-        self._unconfirmed.append(request)
         pull = make_pull_object_fn_protobuf(self._client.PullObject, self._grid.node, self._run)
         try:
             answer = answer_in(message_from_proto(reply), pull)
@@ -208,7 +217,7 @@ class SuperLinkRun:
         self._closing = True
         self._heartbeat.stop()
         self._confirmer.stop()
-        with suppress(httpx.HTTPError, RunNotRunningException):
+        with suppress(httpx.HTTPError, FlowerError):
             self._client.PushTaskOutput(PushTaskOutputRequest(sub_status="completed", details=""))
         self._grid.close()
 
@@ -220,9 +229,8 @@ def register(address: str, root: bytes, keys: Mapping[str, bytes]) -> list[str]:
     def register_site(name: str) -> None:
         try:
             control.RegisterNode(RegisterNodeRequest(public_key=keys[name], name=name))
-        except httpx.HTTPStatusError as error:
-            reason = FlowerError.from_json(error.response.text)
-            if reason is None or reason.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
+        except FlowerError as error:
+            if error.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
                 raise
 
     try:
@@ -249,7 +257,7 @@ def connection_errors(address: str) -> Iterator[None]:
     """Convert connection errors in the block to Unreachable."""
     try:
         yield
-    except (httpx.HTTPError, RunNotRunningException) as error:
+    except (httpx.HTTPError, FlowerError) as error:
         reason = str(error).partition("\n")[0] or type(error).__name__
         raise Unreachable(f"no SuperLink answers at {address} ({reason}); start it, then try again") from error
 
@@ -257,16 +265,28 @@ def connection_errors(address: str) -> Iterator[None]:
 POLL_S, MAX_POLL_S = 0.08, 0.5
 """The first and the longest interval between polls for answers."""
 
-RESTART_CHECK_S = 5.0
-"""The interval between checks for restarted sites. A killed site needs about 20 s to reconnect.
-
-The SuperLink fails a request only if a poll finds its site offline, and a site may be back before the next poll.
-"""
+PRESENCE_CHECK_S = 5.0
+"""The interval between checks for sites that have left or restarted. A killed site needs about 20 s to reconnect."""
 
 RECONNECT_S, RECONNECT_TIMEOUT_S = 2.0, 600.0
 """The interval between attempts to reconnect, and the time after which the run gives up."""
 
-Result = TypeVar("Result")
+
+def _lost_requests(asked: Mapping[str, int], first: dict[int, str], latest: Mapping[int, str]) -> dict[str, str]:
+    """Return {message id: reason} for the requests whose sites will never answer.
+
+    Args:
+        asked: The node of each request.
+        first: The nodes' times of connection at the first check, which fills it.
+        latest: Those of the nodes that are connected now.
+    """
+    lost = {}
+    for message_id, node in asked.items():
+        if node not in latest:
+            lost[message_id] = "its process or network has ended"
+        elif first.setdefault(node, latest[node]) != latest[node]:
+            lost[message_id] = "it has restarted, and lost the request"
+    return lost
 
 
 class SuperLinkTransport:
@@ -306,19 +326,20 @@ class SuperLinkTransport:
         activations: dict[int, str] = {}
         while awaited & {*pending.values()} and time.monotonic() < started + timeout_s:
             check()
-            for message_id, answer in self._call_link(lambda: link.replies([*pending])):
+            # Presence is checked before the poll, so that a site may answer and then leave.
+            asked = {message_id: self._nodes[name] for message_id, name in pending.items()}
+            lost: dict[str, str] = {}
+            if time.monotonic() > checked + PRESENCE_CHECK_S:
+                checked, lost = time.monotonic(), _lost_requests(asked, activations, self._call_link(link.activations))
+
+            for message_id, answer in self._call_link(partial(link.replies, asked)):
                 if message_id in pending:
                     yield pending.pop(message_id), answer
                     pause = POLL_S
-
-            # A site whose time of connection has changed since the first check will never answer.
-            if pending and time.monotonic() > checked + RESTART_CHECK_S:
-                checked, latest = time.monotonic(), self._call_link(link.activations)
-                restarted = {node for node, since in latest.items() if activations.setdefault(node, since) != since}
-                for message_id in [
-                    message_id for message_id, name in pending.items() if self._nodes[name] in restarted
-                ]:
-                    yield pending.pop(message_id), "it has restarted, and lost the request"
+            for message_id, reason in lost.items():
+                if message_id in pending:
+                    link.withdraw(message_id)
+                    yield pending.pop(message_id), reason
 
             if pending:
                 time.sleep(pause)
@@ -327,7 +348,7 @@ class SuperLinkTransport:
         for name in pending.values():
             yield name, f"no answer within {time.monotonic() - started:.1f} s"
 
-    def _call_link(self, call: Callable[[], Result]) -> Result:
+    def _call_link[Result](self, call: Callable[[], Result]) -> Result:
         """Call the SuperLink. If it is lost, reconnect and raise WorkLost, or Unreachable if it stays away."""
         try:
             return call()

@@ -32,6 +32,7 @@ from fedgen.version import __version__
 
 with importing_flower():
     from flwr.app import Message
+    from flwr.common.constant import TIMESTAMP_TOLERANCE
     from flwr.common.serde import message_from_proto
     from flwr.proto.fleet_pb2 import (
         ActivateNodeRequest,
@@ -180,7 +181,7 @@ class NodeSession:
         """Answer a request, unless its run has ended meanwhile."""
         try:
             self._answer(head, tree)
-        except (ObjectPullError, ObjectPushError):
+        except ObjectPullError, ObjectPushError:
             self._say("Dropped a request, or its answer, that did not arrive whole.")
         except httpx.HTTPStatusError as error:
             if error.response.status_code not in (httpx.codes.FORBIDDEN, httpx.codes.NOT_FOUND):
@@ -193,11 +194,7 @@ class NodeSession:
         TaskIdentity.run_id = TaskIdentity.task_id = run
         began = time.perf_counter()
         try:
-            body, details = unpack(message, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
-            if tree.children:  # the server confirms small messages itself
-                self._client.ConfirmMessageReceived(
-                    ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
-                )
+            body, details = self._receive(message, tree)
             content = signed_content(run, self._node.node_id, digest_of(body), details)
             if self._verifying(content, message.content[TEXT].get(SIGNATURE)):
                 answer = self._answering(body, json.loads(details))
@@ -212,9 +209,21 @@ class NodeSession:
             answer = Answer({"refused": reason})
         self._reply(message, answer, time.perf_counter() - began)
 
+    def _receive(self, request: Message, tree: ObjectTree) -> tuple[bytes, str]:
+        """Unpack a request and confirm it, even if that fails, as the SuperLink would deliver it again."""
+        run = request.metadata.run_id
+        try:
+            return unpack(request, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
+        finally:
+            self._client.ConfirmMessageReceived(
+                ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
+            )
+
     def _reply(self, request: Message, answer: Answer, seconds: float) -> None:
         body = Body.of(answer.message)
-        packed = PackedMessage.of(Message(body.content(json.dumps(answer.reply)), reply_to=request), body)
+        # The SuperLink keeps an answer that comes too late until it expires, by this site's clock.
+        ttl = request.metadata.ttl + TIMESTAMP_TOLERANCE
+        packed = PackedMessage.of(Message(body.content(json.dumps(answer.reply)), reply_to=request, ttl=ttl), body)
         receipt = self._client.PushMessages(
             PushMessagesRequest(
                 node=self._node,

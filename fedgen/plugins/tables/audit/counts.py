@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import sqrt
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
@@ -101,11 +101,11 @@ class CountsRelease:
             generator, pairs, counts_of(pairs, members, noise(pairs.size)), noise_levels, members, known, others, seen
         )
 
-    @lazy_property
+    @cached_property
     def density(self) -> Density:
         return Density(self.generator.mixture, self.pairs)
 
-    @lazy_property
+    @cached_property
     def reference(self) -> Density:
         """The attacker's prior without the release: a generator that is fitted to non-members."""
         task = MixtureTask.of(counts_of(self.pairs, self.known, 0.0), 0.0, self.pairs)

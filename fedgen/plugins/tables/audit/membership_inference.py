@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import sqrt
 
 import numpy as np
@@ -12,7 +13,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.judging.classifiers import nearest
 from fedgen.judging.roc import Scores
 from fedgen.parameters import Array
@@ -58,7 +58,7 @@ class Density:
     mixture: Mixture
     pairs: Pairs
 
-    @lazy_property
+    @cached_property
     def _log_parameters(self) -> tuple[Tensor, Tensor]:
         """The log weights [groups, K] and the log probabilities [groups, D, K]."""
         weights = self.mixture.weights.clamp_min(0) + 1e-12

@@ -6,7 +6,7 @@ import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 from pydantic import BaseModel, ValidationError
@@ -43,8 +43,6 @@ from fedgen.plugins.tables.rules import Implication, read_rule
 from fedgen.plugins.tables.schema import CellLookup, Column
 from fedgen.plugins.tables.value_replacements import Same
 from fedgen.settings.error_messages import explain
-
-Model = TypeVar("Model", bound=BaseModel)
 
 UNITS = {"date": SINCE, "date and time": SINCE, "time": HOURS, "time span": SPAN_HOURS}
 
@@ -148,7 +146,9 @@ def _with_formulas(declared: Mapping[str, DeclaredColumn], path: Path) -> dict[s
     }
 
 
-def _validate_keys(model: type[Model], keys: Mapping[str, Any], where: str, of: str = "schemas") -> Model:
+def _validate_keys[Model: BaseModel](
+    model: type[Model], keys: Mapping[str, Any], where: str, of: str = "schemas"
+) -> Model:
     try:
         return model.model_validate(keys)
     except ValidationError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
@@ -11,7 +11,7 @@ from fedgen.plugins.tables import columns as kinds
 from fedgen.plugins.tables.column_kind import NotationKind
 from fedgen.plugins.tables.dates import FORMATS
 
-Bound: TypeAlias = Annotated[float, Field(gt=-3e38, lt=3e38)]
+Bound = Annotated[float, Field(gt=-3e38, lt=3e38)]
 
 
 def _as_text(value: object) -> object:

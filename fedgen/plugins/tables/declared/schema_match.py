@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from fedgen.errors import SettingError
 from fedgen.files.table import CellTable, matching_name
@@ -13,9 +12,6 @@ from fedgen.plugins.tables.declared.schema_file import Declaration, DeclaredColu
 from fedgen.plugins.tables.declared.schema_keys import LEFT_OUT
 from fedgen.plugins.tables.inference.column_roles import SHARE, Kind, Roles, TableSettings
 from fedgen.plugins.tables.schema import ONE_VALUE
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 LABELS = {"number": "numbers", "category": "classes", "yes/no": "classes"}
 """The kinds of columns that can be the label, each with the resulting kind of targets."""
@@ -128,7 +124,7 @@ def _matching_name(name: str | None, declaration: Declaration) -> str | None:
     return None if name is None else matching_name(name, declaration.columns)
 
 
-def _agreed_value(key: str, experiment: T | None, declared: U | None, declaration: Declaration) -> T | U | None:
+def _agreed_value[T, U](key: str, experiment: T | None, declared: U | None, declaration: Declaration) -> T | U | None:
     """Return the value that either side sets, or raise SettingError if they differ."""
     if experiment is not None and declared is not None and experiment != declared:
         raise SettingError(

@@ -6,14 +6,13 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import compress, islice
 from math import ceil, log10
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.data.round_ranges import round_bounds, shortest, years
 from fedgen.files.categories import EXACT, FEW, answers, most_categories, reading, spellings
@@ -60,7 +59,7 @@ class Cells:
         is_marked = np.fromiter((name in marks for name in self.names), np.bool_, len(self.names))
         return replace(self, missing=self.missing | is_marked) if marks else self
 
-    @lazy_property
+    @cached_property
     def known(self) -> list[str]:
         """The distinct cells that are not missing."""
         return [*compress(self.names, (~self.missing).tolist())]
@@ -70,7 +69,7 @@ class Cells:
         """The number of rows with a missing value."""
         return int(self.counts[self.missing].sum())
 
-    @lazy_property
+    @cached_property
     def numbers(self) -> NDArray[np.float64]:
         """The value of each name, or NaN if it is missing or not a number."""
         known = self.known
@@ -153,7 +152,7 @@ def _in_units(number: int, digits: int) -> float:
     return round(number / unit, digits) if number % unit else number // unit
 
 
-Keys: TypeAlias = Mapping[str, object]
+Keys = Mapping[str, object]
 
 MAX_DECIMALS = 6
 """The maximum number of decimals of a rounded column. More digits come from a computation."""

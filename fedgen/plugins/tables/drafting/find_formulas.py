@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.plugins.tables.columns import kind_of
 from fedgen.plugins.tables.dates import SINCE
 from fedgen.plugins.tables.drafting.column_types import ColumnFacts, Keys
@@ -54,7 +54,7 @@ class FormulaColumn:
         """Whether the values are days since 2000, to which only days can be added."""
         return self.unit == SINCE
 
-    @lazy_property
+    @cached_property
     def is_amount(self) -> bool:
         """Whether the values are never negative, and mostly positive."""
         known = self.values[~np.isnan(self.values)]
@@ -62,12 +62,12 @@ class FormulaColumn:
             self.kind == "number" and len(known) >= MIN_ROWS and bool(known.min() >= 0) and bool(np.median(known) > 0)
         )
 
-    @lazy_property
+    @cached_property
     def spread(self) -> float:
         """The range of the values without their tails."""
         return spread_of(self.values)
 
-    @lazy_property
+    @cached_property
     def direction(self) -> Numbers:
         return direction_of(self.values)
 

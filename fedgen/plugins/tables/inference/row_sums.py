@@ -99,7 +99,7 @@ class Amounts:
     values: NDArray[np.float64]
     step: float
 
-    def are_sums(self, totals: Array, sums: Array, counts: Array | int) -> NDArray[np.bool_]:
+    def are_sums(self, totals: Array, sums: Array | float, counts: Array | int) -> NDArray[np.bool_]:
         """Return whether totals equal sums of `counts` numbers, up to the accumulated rounding."""
         tolerance = 0.02 if self.step < 1 else 0.001
         rounding = np.minimum(self.step * np.sqrt(counts), tolerance * np.abs(totals))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain
 from math import log10
 from operator import ne
@@ -13,7 +14,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.cached_property import lazy_property
 from fedgen.files.table import CellTable
 from fedgen.plugins.tables.inference.row_sums import (
     MAX_SUMMARIES,
@@ -46,11 +46,11 @@ class NumberColumn:
 
     cells: Sequence[str]
 
-    @lazy_property
+    @cached_property
     def near(self) -> list[Amounts]:
         return amounts_of(self.cells[:PROBE_ROWS])
 
-    @lazy_property
+    @cached_property
     def by_mark(self) -> list[Amounts]:
         return amounts_of(self.cells)
 
@@ -191,7 +191,7 @@ def _sums_at_ends_of_groups(table: CellTable, columns: Sequence[NumberColumn]) -
 
 def _run_starts(cells: Sequence[str]) -> NDArray[np.int64]:
     """Return the rows whose cell differs from the one above."""
-    return np.flatnonzero(np.fromiter(map(ne, cells, chain([None], cells)), np.bool_, len(cells)))
+    return np.flatnonzero(np.fromiter(map(ne, cells, chain([None], cells), strict=False), np.bool_, len(cells)))
 
 
 def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Array, stops: Array) -> list[int]:

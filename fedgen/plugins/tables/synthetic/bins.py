@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import combinations
 from math import inf
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.plugins.tables.synthetic.grid import Numbers, Whole
 from fedgen.plugins.tables.synthetic.sketch import Intervals
 
@@ -104,7 +104,7 @@ class Pairs:
     groups: int
     sizes: tuple[int, ...]
 
-    @lazy_property
+    @cached_property
     def offsets(self) -> Whole:
         """The index of each column's first bin, followed by the total number of bins."""
         return np.concatenate([[0], np.cumsum(self.sizes)])

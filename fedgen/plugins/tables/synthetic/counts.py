@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import comb, isnan, sqrt
-from typing import TypeAlias
 
 import numpy as np
 import torch
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.parameters import Array
 from fedgen.plugins.tables.schema import Column
 from fedgen.plugins.tables.synthetic.bins import Bins, Pairs
@@ -88,7 +87,7 @@ RANK_DEVIATIONS, COUNT_DEVIATIONS = 5, 18
 PART = 1 / 500
 """The minimum fraction of all rows for an interval to be split."""
 
-Deviations: TypeAlias = list[tuple[slice, float]]
+Deviations = list[tuple[slice, float]]
 """The slices of an exchange's sums, each with the standard deviation of the noise in the aggregate."""
 
 
@@ -109,23 +108,23 @@ class Counting:
 
     # Noise calibration.
 
-    @lazy_property
+    @cached_property
     def of_rows(self) -> SumRelease:
         return self.budget.sums("number of rows", ROWS_SHARE, 1)
 
-    @lazy_property
+    @cached_property
     def of_columns(self) -> SumRelease:
         """The noise of one exchange of all columns. Columns without a range or decimals are counted once more."""
         times = SKETCHES - 1 + (sum(grid.open for grid in self.grids) + len(self.undeclared)) / len(self.grids)
         return self.budget.sums("counts of values", COLUMNS_SHARE, len(self.grids), times)
 
-    @lazy_property
+    @cached_property
     def of_pairs(self) -> SumRelease:
         columns = len(self.grids)
         share = PAIRS_SHARE - (self.ranks_share if self.ranked_columns else 0)
         return self.budget.sums("counts of pairs of values", share, max(columns * (columns - 1) // 2, 1))
 
-    @lazy_property
+    @cached_property
     def of_ranks(self) -> SumRelease:
         """The noise of the rank products, which need at least two ordered columns."""
         columns = len(self.ranked_columns)
@@ -137,7 +136,7 @@ class Counting:
         ranked = comb(len(self.ranked_columns), 2) / max(comb(len(self.grids), 2), 1)
         return min(max(RANKS_SHARE * ranked, MIN_RANKS_SHARE), MAX_RANKS_SHARE)
 
-    @lazy_property
+    @cached_property
     def ranked_columns(self) -> list[int]:
         ordered = [number for number, grid in enumerate(self.grids) if self.ranked and not grid.named]
         return ordered if len(ordered) > 1 else []

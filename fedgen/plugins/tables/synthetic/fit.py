@@ -75,7 +75,7 @@ class MixtureTask:
         rows = counts.sum((1, 2)).clip(1) / len(pairs.of_columns)
         margins = np.split(both.sum(2) / (len(pairs.sizes) - 1), pairs.offsets[1:-1], 1)
         # If counts were only clipped at 0, noise would give every group rows in all bins.
-        of_columns = [np.stack([*map(project_counts, of_bins, rows)]) for of_bins in margins]
+        of_columns = [np.stack([*map(project_counts, of_bins, rows, strict=True)]) for of_bins in margins]
         of_parts = np.hstack(of_columns)
         bins = np.arange(len(column))
         if parts:

@@ -101,7 +101,7 @@ class ColumnGrid:
         """Return the positions [n] of unscaled samples x[n, features]."""
         features = x[:, self.column.first : self.column.first + self.column.width]
         if self.column.kind == "category":
-            places = features.argmax(1)
+            places: Array = features.argmax(1)
         elif self.step is None:
             places = features[:, 0] > 0.5
         else:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import ceil, inf, log, nan
 
 import numpy as np
 import torch
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.parameters import Array, Tensors
 from fedgen.plugins.tables.schema import Schema
 from fedgen.plugins.tables.synthetic.bins import Bins
@@ -64,12 +64,12 @@ class FirstCounting(Counting):
         grids = tuple(ColumnGrid.of(column) for column in schema.columns if column.role == "feature")
         return cls(grids, counting.groups, counting.budget, counting.sparse, ranked=False)
 
-    @lazy_property
+    @cached_property
     def of_columns(self) -> SumRelease:
         times = [_times(grid) for grid in self.grids]
         return self.budget.sums("counts of values", OF_COLUMNS, len(times), sum(times) / len(times))
 
-    @lazy_property
+    @cached_property
     def of_pairs(self) -> SumRelease:
         columns = len(self.grids)
         return self.budget.sums("counts of pairs of values", OF_PAIRS, columns * (columns - 1) // 2)

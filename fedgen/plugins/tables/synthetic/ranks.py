@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.parameters import Array
 from fedgen.plugins.tables.synthetic.bins import Bins
 from fedgen.plugins.tables.synthetic.grid import Numbers, Whole
@@ -139,7 +139,7 @@ class Ranks:
         ranks = [_ranks(each, missing) for each, missing in zip(rows, has_missing, strict=True)]
         return cls(columns, [sketch.columns[column].start for column in columns], ranks, rows)
 
-    @lazy_property
+    @cached_property
     def upper(self) -> tuple[Whole, Whole]:
         """The indices of the upper triangle."""
         first, second = np.triu_indices(len(self.columns), 1)

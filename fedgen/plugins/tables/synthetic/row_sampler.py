@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import ceil, floor
 from typing import TYPE_CHECKING, Self
 
@@ -11,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
 from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import TableSchema
@@ -90,7 +90,7 @@ class RowGenerator(GeneratorState):
     def sampler(self, model: Model) -> StandaloneGenerator:
         return self.ready
 
-    @lazy_property
+    @cached_property
     def ready(self) -> RowSampler:
         weights = self.mixture.weights.double().numpy()
         distributions = [each.double().numpy() for each in self._distributions]
@@ -161,13 +161,13 @@ class MixtureSampler:
             distributions=[distributions if i == column else own for i, own in enumerate(self.distributions)],
         )
 
-    @lazy_property
+    @cached_property
     def _ends(self) -> list[Numbers]:
         """Each column's cumulative distributions per component."""
         sums = [each.cumsum(2) for each in self.distributions]
         return [ends / np.maximum(ends[:, :, -1:], 1e-300) for ends in sums]
 
-    @lazy_property
+    @cached_property
     def _order(self) -> list[int]:
         """The column indices, each after those that its formula uses."""
         order: list[int] = []

@@ -32,7 +32,8 @@ class NoisyRelation:
 
     def spreads(self) -> Numbers:
         """Return the marginal variances [strengths * falls, values of a table], relative to the noise."""
-        return 1 + np.concatenate(STRENGTHS[:, None, None] * self.plain.ravel() ** FALLS[:, None])
+        spreads: Numbers = np.concatenate(STRENGTHS[:, None, None] * self.plain.ravel() ** FALLS[:, None])
+        return 1 + spreads
 
     def logs(self) -> Numbers:
         """Return the log likelihood [strengths * falls] of the values under each prior."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import sqrt
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -13,8 +13,6 @@ from torch.nn.functional import fold
 from fedgen.errors import SettingError
 from fedgen.generative.gan import ITERATIONS, SpectralConv2d, SpectralLinear
 from fedgen.parameters import Tensors
-
-T = TypeVar("T", bound=type)
 
 Saved = Any
 
@@ -41,7 +39,7 @@ class ManualBackward(Protocol):
         """Map dy[b, ...], which may be overwritten, to dx (optional unless `inner`); write any weight gradients."""
 
 
-def manual_backward_of(module: type[nn.Module]) -> Callable[[T], T]:
+def manual_backward_of[T: type](module: type[nn.Module]) -> Callable[[T], T]:
     """Register a class, built from (module, prefix), as the written form of a torch module."""
 
     def add(cls: T) -> T:

@@ -373,6 +373,7 @@ def test_a_missing_gpu_is_reported_before_the_first_round(tmp_path: Path) -> Non
 def test_a_gpu_takes_an_engine_that_can_use_it(site: Callable[..., Site], monkeypatch: pytest.MonkeyPatch) -> None:
     experiment = Experiment(training={"engine": "stacked"})
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr("fedgen.machine.device.missing_kernels", lambda index: "")
     assert on_site_device(experiment, site().file.keys.model_copy(update={"device": "auto"})).training.engine == "auto"
 
 

@@ -133,7 +133,7 @@ def test_exact_sums_reveal_all_labels(noise: float, leak: bool, seed: int) -> No
     if leak:
         assert ((solved.secrets > 0.5) == (members.groups == 1)).mean() >= 0.98
     scores = solved.secrets, solved.of_others(cells[1], likely[1]), likely[0]
-    guessed = map(Guessed, scores, (rows.groups == 1 for rows in (members, others, members)))
+    guessed = map(Guessed, scores, (rows.groups == 1 for rows in (members, others, members)), strict=True)
     assert of_secret("reconstruction", "", "", *guessed).leak == leak
 
 

@@ -199,7 +199,7 @@ def test_a_split_seed_fixes_the_data_split_and_nothing_else(tiny):
     first, kept, other = build(3), build(4, 3), build(4)
     assert kept.dataset.sha256 == first.dataset.sha256 != other.dataset.sha256
     for name in ("shards", "client_tests"):
-        assert all(map(torch.equal, getattr(kept, name), getattr(first, name)))
+        assert all(map(torch.equal, getattr(kept, name), getattr(first, name), strict=True))
     assert torch.equal(kept.validation_indices, first.validation_indices)
     assert torch.equal(kept.method.initial_state(0)["model"], other.method.initial_state(0)["model"])
     assert build(3, 3).experiment.identity == first.experiment.identity

@@ -38,7 +38,7 @@ def accuracy(model):
 
 
 def has_weights_of(model, other):
-    return all(map(torch.equal, model.parameters(), other.parameters()))
+    return all(map(torch.equal, model.parameters(), other.parameters(), strict=True))
 
 
 def test_the_median_peer_is_saved_and_the_report_says_so(tmp_path):
