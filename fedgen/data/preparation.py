@@ -312,6 +312,7 @@ def read_labelled(
         classes=preparation.targets.names,
         kind=preparation.targets.kind,
         scaling=preparation.scaling,
+        target_scaling=preparation.target_scaling,
         schema=schema,
         remarks=tuple(remarks),
         intake=preparation.intake,

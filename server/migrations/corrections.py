@@ -148,7 +148,7 @@ def _has_other_scaling_than_weights(run: StoredRun) -> bool:
     try:
         start = locate(Path.cwd(), weights, "model.weights")
         earlier = read_object((start if start.is_dir() else start.parent) / PREPARATION)
-    except (SettingError, OSError):
+    except SettingError, OSError:
         return False
     own = run.contents(PREPARATION)
     has_norm = get(run.config, "data.dataset.norm") not in (None, "none")  # whose factor each run computes itself
@@ -360,7 +360,7 @@ def _list_files(folder: Path, path: str, test: object) -> list[str]:
         try:
             found = [locate(folder, each, "data.dataset") for each in expand_pattern(folder, name, "") or [name]]
             return {file.resolve() for each in found for file in (each.glob("[!.]*") if each.is_dir() else [each])}
-        except (SettingError, OSError):
+        except SettingError, OSError:
             return set()
 
     tests = test.values() if isinstance(test, dict) else test if isinstance(test, list) else [str(test)]
@@ -699,6 +699,11 @@ CORRECTIONS: tuple[Correction, ...] = (
     RECORDS_BY_POSITION,
     TAGS_AS_TOKENS,
     Correction("reference_adamw", "the engine reference coupled AdamW's weight decay", _has_fused_adamw_in_reference),
+    Correction(
+        "targets_at_sites",
+        "sites trained on a regression's unscaled targets, and the server's model scaled them",
+        lambda run: get(run.config, "runtime.sites") and get(run.contents(PREPARATION), "targets.scaling"),
+    ),
 )
 """All corrections, oldest first."""
 

@@ -26,11 +26,12 @@ def problems_of(preparation: Preparation, columns: Mapping[str, Any], every_row:
 
     `columns` is the schema that methods receive, as in columns.json, and `every_row` forbids dropping rows.
     """
-    scaling = preparation.scaling
-    if scaling is not None:
+    for scaling in filter(None, (preparation.scaling, preparation.target_scaling)):
         sizes = scaling.mean.abs(), scaling.deviation, 1 / scaling.deviation.abs()
         if not all(bool(((size >= 0) & (size <= MAX_SCALE)).all()) for size in sizes):
             yield f"the scaling has a mean or a standard deviation outside {1 / MAX_SCALE:g} to {MAX_SCALE:g}"
+    if preparation.model_scaling:
+        yield "the model has a scaling of its own, and sites accept only that of the samples"
     if _has_duplicates(preparation.targets.names):
         yield "the classes have a name twice"
     table = _table_in(preparation.intake)

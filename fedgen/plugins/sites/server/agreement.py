@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.scaling import Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
 from fedgen.derived_defaults import apply_defaults
@@ -22,6 +23,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.data.client_split import ClientSplit
 from fedgen.federation.data.label_counts import Holdings
+from fedgen.federation.data.scaling_constants import is_private
 from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.files.keys import get
@@ -89,6 +91,7 @@ def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None 
     A run that has begun keeps the kind of labels and the merged categories of the offer that its sites have `accepted`.
     """
     began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
+    experiment = with_values(experiment, data=_scaling_for_sites(experiment, accepted))
 
     def load(key: str, chosen: Choice) -> Dataset:
         began_with_classes = accepted is not None and get(accepted.preparation, "targets.kind") == "classes"
@@ -106,6 +109,16 @@ def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None 
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
     return replace(test, x=validation.test_x, y=validation.test_y)
+
+
+def _scaling_for_sites(experiment: Experiment, accepted: Offer | None) -> dict[str, bool]:
+    """Return the settings of the scaling that differ with sites. A run that has begun keeps those of its offer."""
+    in_preparation = {"standardise": "scaling", "standardise_targets": "targets.scaling"}
+    settings = {key: getattr(experiment.data, key) for key in in_preparation}
+    if accepted is not None:
+        return {key: True for key in settings if get(accepted.preparation, in_preparation[key]) and not settings[key]}
+    has_no_default = is_private(experiment) or experiment.privacy.sums == "secure" or experiment.training.compute_loss
+    return {key: False for key in settings if has_no_default and settings[key] == "default"}
 
 
 def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:
@@ -131,6 +144,7 @@ def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chos
         clients=(),
         columns={},
         places=None,
+        model_scaling=Scalings(),  # sites scale their samples instead, by constants that they check
     )
 
 

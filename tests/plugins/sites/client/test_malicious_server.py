@@ -261,6 +261,10 @@ def test_no_scaling_overflows_for_one_person(deviation: float, tmp_path: Path) -
     scaling = {**offer.preparation["scaling"], "deviation": [deviation] * 5}
     scaled = replace(offer, preparation={**offer.preparation, "scaling": scaling})
     assert "the scaling has" in refusal(offered(hospital(tmp_path, patients(40)), scaled))
+    in_model = {**offer.preparation, "scaling": None, "model_scaling": {"inputs": scaling}}
+    assert "a scaling of its own" in refusal(
+        offered(hospital(tmp_path, patients(40)), replace(offer, preparation=in_model))
+    )
 
 
 def test_a_row_counts_once_in_a_histogram() -> None:

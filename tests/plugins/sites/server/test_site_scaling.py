@@ -1,0 +1,75 @@
+"""With sites, the default scaling of a table is that of the data, as sites get it with the way to read their files."""
+
+import json
+
+import numpy as np
+import pytest
+import sites
+from site_runs import experiment, joined, played  # noqa: F401
+
+import fedgen
+from fedgen.federation.defaults import resolve_auto
+from fedgen.plugins.sites.export import export_own_model
+from fedgen.server.migrations.corrections import faults_of
+
+REGRESSION = {"model": {"loss": "mse", "metrics": ["r_squared"]}}
+UNSCALED = {"standardise": False, "standardise_targets": False}
+
+
+@pytest.fixture
+def train(joined, tmp_path):
+    """train(name, **tables) runs three sites whose columns and prices are far from size 1."""
+
+    def train(name, **tables):
+        folder, random = tmp_path / name, np.random.default_rng(0)
+        for site in (*sites.NAMES, "test"):
+            x = random.normal(size=(100, 2))
+            y = 5000 + 1000 * x.sum(1) if "loss" in tables.get("model", {}) else (x.sum(1) > 0).astype(int)
+            rows = (f"{50 + 15 * age:.2f},{3e4 + 1e4 * pay:.2f},{out}\n" for (age, pay), out in zip(x, y, strict=True))
+            sites.write(folder / f"{site}.csv", "age,pay,outcome\n" + "".join(rows))
+        file = sites.sites_file(folder)
+        sites.write(file, file.read_text().replace('test = "digits"', 'test = { name = "table", path = "test.csv" }'))
+        train.sites = {site: sites.site(folder, site, data=f"{site}.csv") for site in sites.NAMES}
+        joined(sites.MemoryTransport(train.sites))
+        return played(experiment(**{"training": {"steps": 20}, **tables}), folder, file)
+
+    return train
+
+
+def test_the_default_equals_a_written_scaling(train, tmp_path):
+    result = train("default")
+    assert result.metrics["accuracy"] > 0.9
+    own = export_own_model(train.sites["bern"], tmp_path / "own")
+    assert json.loads((own / "preparation.json").read_text())["scaling"]
+    assert result.sha256 == train("written", data={"standardise": True}).sha256
+
+
+@pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
+def test_a_run_with_the_default_resumes(train, tables):
+    resumed = fedgen.resume(train("short", **tables).folder, rounds=5)
+    assert resumed.sha256 == train("long", federation={"rounds": 5}, **tables).sha256
+    assert resumed.metrics["r_squared" if tables else "accuracy"] > 0.9
+
+
+def test_secure_sums_have_no_default_scaling(train):
+    folder = train("secure", privacy={"sums": "secure"}).folder
+    preparation = json.loads((folder / "preparation.json").read_text())
+    assert (preparation["scaling"], preparation.get("model_scaling")) == (None, None)
+
+
+@pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
+def test_a_run_of_0_10_resumes_with_the_scaling_that_its_settings_omit(train, tables, monkeypatch):
+    with monkeypatch.context() as release:
+        release.setattr(resolve_auto, "resolve_standardising", lambda *_: UNSCALED)
+        folder = train("short", **tables).folder
+    assert fedgen.resume(folder, rounds=5).sha256 == train("long", federation={"rounds": 5}, **tables).sha256
+
+
+@pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
+def test_only_an_earlier_regression_has_the_fault_of_unscaled_targets(train, tables):
+    folder = train("earlier", **tables).folder
+    assert faults_of(folder) == []
+    environment = json.loads((folder / "environment.json").read_text())
+    environment["corrections"].remove("targets_at_sites")
+    (folder / "environment.json").write_text(json.dumps(environment))
+    assert len(faults_of(folder)) == bool(tables)
