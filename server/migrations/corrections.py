@@ -328,6 +328,18 @@ def _scores_raw_outputs(run: StoredRun) -> bool:
     return has_r_squared and has_link and dataset_before_encoding(run.config).get("name") in WITH_KIND
 
 
+def _has_scaled_validation_at_sites(run: StoredRun) -> bool:
+    has_validation = get(run.config, "runtime.sites") and get(run.environment, "data.validation")
+    return bool(has_validation and get(run.contents(PREPARATION), "scaling"))
+
+
+VALIDATION_AT_SITES = Correction(
+    "validation_at_sites",
+    "the server's validation samples were scaled by their own statistics, and not by those that the model expects",
+    _has_scaled_validation_at_sites,
+    is_kept=True,
+)
+
 RAW_R_SQUARED = Correction(
     "raw_r_squared",
     "the metric r_squared scored the model's outputs, which under its loss are no predictions",
@@ -704,6 +716,7 @@ CORRECTIONS: tuple[Correction, ...] = (
         "sites trained on a regression's unscaled targets, and the server's model scaled them",
         lambda run: get(run.config, "runtime.sites") and get(run.contents(PREPARATION), "targets.scaling"),
     ),
+    VALIDATION_AT_SITES,
 )
 """All corrections, oldest first."""
 

@@ -140,3 +140,23 @@ def server_fn(context):
 
 legacy_client, legacy_server = ClientApp(lambda context: Client(context).to_client()), ServerApp(server_fn=server_fn)
 masked_client = ClientApp(lambda context: Client(context).to_client(), mods=[secaggplus_mod])
+
+
+class KeepsItsModel(FedAvg):
+    held = None
+
+    def configure_train(self, server_round, arrays, config, grid):
+        return super().configure_train(server_round, self.held or arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        self.held, metrics = super().aggregate_train(server_round, replies)
+        return None, metrics
+
+
+keeper = ServerApp()
+
+
+@keeper.main()
+def keep(grid, context):
+    arrays = ArrayRecord({name: Array(np.zeros(2, np.float32)) for name in ("w", "norm.running_mean")})
+    KeepsItsModel(fraction_evaluate=0.0).start(grid, arrays, num_rounds=2)

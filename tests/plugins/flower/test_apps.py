@@ -153,6 +153,12 @@ def test_messages_that_threads_send_one_by_one_form_rounds(run):
     assert run(BY_HAND).sha256 == result.sha256
 
 
+def test_a_strategy_that_returns_no_arrays_does_not_save_the_initial_ones(run):
+    result = run({"training.method.server_app": "copied_app:keeper"})
+    assert arrays_of(result)["w"] == pytest.approx([0.5 * 1.02] * 2)
+    assert "sent last" in (result.folder / "events.jsonl").read_text()
+
+
 def test_numbers_in_a_config_record_are_metrics_if_a_reply_has_no_others(run):
     result = run(BY_HAND, fault="bytes")
     assert (result.rounds, result.metrics["train_AUC"]) == (2, 0.5)

@@ -196,6 +196,7 @@ class RoundRecorder:
             self._note_coverage(is_final=False)
 
         # 2. The clients answer.
+        self._outputs.note_initial_arrays()
         current = self._round
         began = perf_counter()
         one_by_one = len(batch) == 1 and kind in current.groups

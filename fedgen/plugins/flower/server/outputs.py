@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from numbers import Real
+from operator import is_
 from typing import Any
 
 from flwr.app import Array, Context
@@ -20,6 +21,18 @@ class ServerOutputs:
     def __init__(self, created: Sequence[Any], context: Context) -> None:
         self._created, self._context = created, context
         self._seen: set[tuple[int, int]] = set()
+        self._initial: dict[int, list[bytes]] = {}
+
+    def note_initial_arrays(self) -> None:
+        """Call before any reply arrives. A `Result` holds the initial arrays until its strategy returns others."""
+        for each in self._created:
+            if isinstance(each, Result) and id(each) not in self._initial:
+                self._initial[id(each)] = [array.data for array in each.arrays.values()]
+
+    def _has_initial_arrays(self, result: Result) -> bool:
+        initial = self._initial.get(id(result), [])
+        now = [array.data for array in result.arrays.values()]
+        return len(now) == len(initial) and all(map(is_, now, initial, strict=True))
 
     @property
     def has_strategy(self) -> bool:
@@ -76,7 +89,7 @@ class ServerOutputs:
     def arrays(self) -> Mapping[str, Array]:
         """Return the global arrays; none if the ServerApp keeps them in variables of its own."""
         for each in reversed(self._created):
-            if isinstance(each, Result) and each.arrays:
+            if isinstance(each, Result) and each.arrays and not self._has_initial_arrays(each):
                 return each.arrays
             if isinstance(each, Server) and (held := each.parameters).tensors:
                 return {str(number): Array("", (), held.tensor_type, data) for number, data in enumerate(held.tensors)}

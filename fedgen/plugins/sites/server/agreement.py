@@ -85,10 +85,14 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
     )
 
 
-def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None = None) -> Dataset:
+def own_samples(
+    experiment: Experiment, file: SitesFile, accepted: Offer | None = None, scales_apart: bool = False
+) -> Dataset:
     """Load the server's test samples, which also define how sites read theirs, and its validation samples.
 
     A run that has begun keeps the kind of labels and the merged categories of the offer that its sites have `accepted`.
+    Validation samples get the scaling of the test samples, unless the run began with a scaling of their own
+    (`scales_apart`).
     """
     began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
     experiment = with_values(experiment, data=_scaling_for_sites(experiment, accepted))
@@ -108,7 +112,17 @@ def own_samples(experiment: Experiment, file: SitesFile, accepted: Offer | None 
     validation = load("validation", file.keys.validation)
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
+    if not scales_apart:
+        validation = _scaled_like(validation, test)
     return replace(test, x=validation.test_x, y=validation.test_y)
+
+
+def _scaled_like(dataset: Dataset, other: Dataset) -> Dataset:
+    own, wanted = dataset.scaling, other.scaling
+    if (own and own.record()) == (wanted and wanted.record()):
+        return dataset
+    samples = own.restored(dataset.test_x) if own else dataset.test_x
+    return replace(dataset, test_x=wanted.scaled(samples) if wanted else samples)
 
 
 def _scaling_for_sites(experiment: Experiment, accepted: Offer | None) -> dict[str, bool]:

@@ -277,7 +277,7 @@ def _lost_requests(asked: Mapping[str, int], first: dict[int, str], latest: Mapp
 
     Args:
         asked: The node of each request.
-        first: The nodes' times of connection at the first check, which fills it.
+        first: The nodes' times of connection when the requests were sent. Nodes that connect later are added.
         latest: Those of the nodes that are connected now.
     """
     lost = {}
@@ -317,13 +317,13 @@ class SuperLinkTransport:
         connected = [name for name in requests if name in self._nodes]
         yield from ((name, "it is not connected") for name in requests if name not in self._nodes)
         by_node = {self._nodes[name]: requests[name] for name in connected}
+        activations = self._call_link(link.activations)
         pending = dict(zip(self._call_link(partial(link.push, by_node, timeout_s)), connected, strict=True))
 
         # 2. Poll, less often while nothing arrives. Slow sites are waited for only if no others were asked.
         started = time.monotonic()
         awaited = {*pending.values()} - {*slow} or {*pending.values()}
         pause, checked = POLL_S, started
-        activations: dict[int, str] = {}
         while awaited & {*pending.values()} and time.monotonic() < started + timeout_s:
             check()
             # Presence is checked before the poll, so that a site may answer and then leave.

@@ -10,6 +10,7 @@ from site_runs import experiment, joined, played  # noqa: F401
 import fedgen
 from fedgen.federation.defaults import resolve_auto
 from fedgen.plugins.sites.export import export_own_model
+from fedgen.plugins.sites.server import agreement
 from fedgen.server.migrations.corrections import faults_of
 
 REGRESSION = {"model": {"loss": "mse", "metrics": ["r_squared"]}}
@@ -20,7 +21,7 @@ UNSCALED = {"standardise": False, "standardise_targets": False}
 def train(joined, tmp_path):
     """train(name, **tables) runs three sites whose columns and prices are far from size 1."""
 
-    def train(name, **tables):
+    def train(name, validation=False, **tables):
         folder, random = tmp_path / name, np.random.default_rng(0)
         for site in (*sites.NAMES, "test"):
             x = random.normal(size=(100, 2))
@@ -29,11 +30,21 @@ def train(joined, tmp_path):
             sites.write(folder / f"{site}.csv", "age,pay,outcome\n" + "".join(rows))
         file = sites.sites_file(folder)
         sites.write(file, file.read_text().replace('test = "digits"', 'test = { name = "table", path = "test.csv" }'))
+        if validation:  # the older half of the test samples
+            header, *rows = (folder / "test.csv").read_text().splitlines(keepends=True)
+            sites.write(folder / "older.csv", "".join([header, *sorted(rows)[50:]]))
+            sites.write(file, file.read_text() + 'validation = { name = "table", path = "older.csv" }\n')
         train.sites = {site: sites.site(folder, site, data=f"{site}.csv") for site in sites.NAMES}
         joined(sites.MemoryTransport(train.sites))
         return played(experiment(**{"training": {"steps": 20}, **tables}), folder, file)
 
     return train
+
+
+def forget_correction(folder, name):
+    environment = json.loads((folder / "environment.json").read_text())
+    environment["corrections"].remove(name)
+    (folder / "environment.json").write_text(json.dumps(environment))
 
 
 def test_the_default_equals_a_written_scaling(train, tmp_path):
@@ -69,7 +80,20 @@ def test_a_run_of_0_10_resumes_with_the_scaling_that_its_settings_omit(train, ta
 def test_only_an_earlier_regression_has_the_fault_of_unscaled_targets(train, tables):
     folder = train("earlier", **tables).folder
     assert faults_of(folder) == []
-    environment = json.loads((folder / "environment.json").read_text())
-    environment["corrections"].remove("targets_at_sites")
-    (folder / "environment.json").write_text(json.dumps(environment))
+    forget_correction(folder, "targets_at_sites")
     assert len(faults_of(folder)) == bool(tables)
+
+
+def test_validation_samples_get_the_scaling_of_the_test_samples(train):
+    folder = train("validated", validation=True).folder
+    assert fedgen.resume(folder, rounds=4).metrics["validation_accuracy"] > 0.9
+
+
+def test_an_earlier_run_keeps_its_validation_samples(train, monkeypatch):
+    with monkeypatch.context() as release:
+        release.setattr(agreement, "_scaled_like", lambda dataset, other: dataset)
+        folder = train("earlier", validation=True).folder
+    forget_correction(folder, "validation_at_sites")
+    assert fedgen.resume(folder, rounds=4).metrics["validation_accuracy"] < 0.9
+    (fault,) = faults_of(folder)
+    assert "validation samples" in fault

@@ -12,6 +12,7 @@ from fedgen.plugins.sites.superlink import server_connection
     ("change_s", "afterwards", "answer_s", "expected", "end_s"),
     [
         (19, {7: "second"}, 999, "it has restarted, and lost the request", 25),
+        (3, {7: "second"}, 999, "it has restarted, and lost the request", 6),
         (19, {}, 999, "its process or network has ended", 25),
         (999, {7: "second"}, 100, "answer", 101),
         (5, {}, 5, "answer", 6),
