@@ -1,6 +1,7 @@
 """Configures a run with Hydra and hydra_app.yaml: `python hydra_app.py --multirun training.optimizer.lr=0.01,0.03`.
 
-It needs `pip install hydra-core`. A job that is started again in the same `hydra.run.dir` continues its run.
+It needs Hydra 1.4: `pip install 'hydra-core>=1.4.0rc3'`. A job that is started again in the same `hydra.run.dir`
+continues its run.
 """
 
 from pathlib import Path

@@ -120,6 +120,7 @@ WRONG_DEVICE = (
     "is on cpu",
     "are not at the same device",
     "No CUDA GPUs are available",
+    "Found no NVIDIA driver",
     "Torch not compiled with CUDA",
 )
 """Parts of torch's errors about tensors on two devices, or on a GPU that this process lacks."""

@@ -118,7 +118,7 @@ def test_a_gpu_error_is_not_blamed_on_clients(
 
     monkeypatch.setattr("fedgen.methods.sgd.LocalSgd.client_update", failing)
     with pytest.raises(RunFailed) as failure:
-        run_in(tiny(), "failed")
+        run_in(tiny(training={"engine": "stacked"}), "failed")
     assert isinstance(failure.value.__cause__, expected)
     assert "clients failed" not in str(failure.value)
 

@@ -150,7 +150,7 @@ def test_a_type_error_in_probing_a_data_set_is_raised(bug_log):
 
 def test_a_bug_in_a_worker_process_reaches_the_test(tiny, run_in, bug_log):
     planted = as_own_code("def fail(*arguments): None.shape")
-    experiment = tiny(training={"block": 2}, runtime={"backend": "processes", "workers": 2})
+    experiment = tiny(training={"block": 2, "engine": "stacked"}, runtime={"backend": "processes", "workers": 2})
     with patch("fedgen.training.trainer.Trainer.train", planted), pytest.raises(AttributeError):
         run_in(experiment)
     assert "AttributeError" in bug_log.take()

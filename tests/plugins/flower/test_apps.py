@@ -80,11 +80,15 @@ def test_the_arrays_are_those_of_a_hand_driven_loop(app, run):
         def get_node_ids(self):
             return list(contexts)
 
-        def send_and_receive(self, messages, timeout):
-            messages = list(messages)
-            for message in messages:
+        def push_messages(self, messages):
+            self.pushed = list(messages)
+            for number, message in enumerate(self.pushed):
                 message.content = RecordDict(dict(message.content))
-            return [toy["client"](message, contexts[message.metadata.dst_node_id]) for message in messages]
+                private.set_message_id(message, str(number))
+            return [message.metadata.message_id for message in self.pushed]
+
+        def pull_messages(self, ids):
+            return [toy["client"](message, contexts[message.metadata.dst_node_id]) for message in self.pushed]
 
     private.enter_run(1)
     expected, arrays = toy["start"](Direct(), config).arrays, arrays_of(run())

@@ -2,6 +2,7 @@
 
 import pickle
 import shutil
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -108,11 +109,17 @@ def test_a_stored_run_that_ignored_the_scaling_of_its_weights_warns_of_that(home
     assert "model.weights" not in " ".join(fedgen.resume(home / "continued", rounds=7, progress=False).warnings)
 
 
+def with_another_seed(home, case):
+    """Python 3.11 has stored these studies, so the values that custom code reads cannot be compared."""
+    with pytest.warns(UserWarning, match="Python recorded them") if "own_loss" in case else nullcontext():
+        return fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
+
+
 @pytest.mark.extra
 @pytest.mark.parametrize(("case", "standardise"), [("default_rate", "model"), ("own_loss", False)])
 def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
     (stored,) = (home / f"{case}_study" / "runs").iterdir()
-    study = fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
+    study = with_another_seed(home, case)
     assert study.runs[0].folder == stored
     added = fedgen.load_experiment(study.runs[1].folder / "resolved.toml")
     assert (added.data.standardise, added.training.optimizer.params["lr"]) == (standardise, 0.1)
@@ -123,7 +130,7 @@ def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
 @pytest.mark.parametrize("case", ["unscaled", "continued", "continued_own_loss", "from_unscaled"])
 def test_a_stored_study_from_earlier_weights_takes_another_seed_in_the_same_row(case, home):
     (stored,) = (home / f"{case}_study" / "runs").iterdir()
-    study = fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
+    study = with_another_seed(home, case)
     assert study.runs[0].folder == stored
     assert len(study.table().rows) == 1
 

@@ -168,11 +168,13 @@ def test_weights_need_the_preprocessing_of_their_run(tiny, data, classifier, tmp
         federation = Federation(tiny(**{"data": data, **tables}, model={"weights": str(classifier), **dict(model)}))
         return " ".join(problem.message for problem in problems_with_earlier_runs(federation))
 
-    # The first layer is rewritten for another scaling, unless it is a frozen one of an earlier version.
+    # The first layer is rewritten for another scaling, except in a run of an earlier version.
     earlier = shutil.copytree(classifier, tmp_path / "earlier")
     save_file(load_file(classifier / "model.safetensors"), earlier / "model.safetensors")
     assert "data.standardise" not in notes(data=data | {"standardise": True})
-    assert "data.standardise" in notes({"weights": str(earlier), "trained": "head"}, data=data | {"standardise": True})
+    frozen = {"weights": str(earlier), "trained": "head"}
+    assert "data.standardise" not in notes(frozen, data=data | {"standardise": True})
+    assert "data.standardise" in notes(frozen | {"weights_reading": 0}, data=data | {"standardise": True})
     assert "unit length" in notes(training={"wrappers": [{"name": "ggeur", "normalise": True, "start": "none"}]})
 
 
