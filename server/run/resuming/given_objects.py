@@ -18,7 +18,7 @@ from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
 from fedgen.server.run.resuming.initial_weights import find_substitutes, finished_error
-from fedgen.server.run.resuming.object_values import find_changed_objects
+from fedgen.server.run.resuming.object_values import find_changed_objects, other_python
 from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
@@ -65,7 +65,8 @@ def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.
 
 def with_accepted_objects(recorded: Recorded, given: Experiment) -> Recorded:
     """Note the objects that `changes_in` has accepted, so that the next start does not refuse them again."""
-    stored = recorded.code.object_values or {}
+    stored = {reference for _, reference in objects.references_in(StoredRun(recorded.folder).config)}
+    stored |= (recorded.code.object_values or {}).keys()
     accepted = [held.reference for held in given.objects if not held.aliases.keys().isdisjoint(stored)]
     return replace(recorded, environment={**recorded.environment, ACCEPTED_OBJECTS: accepted}) if accepted else recorded
 
@@ -92,7 +93,8 @@ def changes_in(
     # 2. Refer to each object as the run does, so that neither an earlier form of its reference nor other values in it
     # show up as a changed setting.
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
-    changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values or {}))
+    stored_values, python = recorded.code.object_values or {}, other_python(recorded.environment)
+    changed_objects = list(find_changed_objects(now, begun, stored_values, python))
     now = objects.rename_references(now, {each.current: each.stored for each in changed_objects})
 
     # 3. A key has changed if it matches neither stored form. The new path of moved data is kept apart.

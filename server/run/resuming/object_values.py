@@ -6,11 +6,13 @@ An object's reference is one hash of everything in it, so a run also records a h
 from __future__ import annotations
 
 import os
+import platform
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import date
 from pathlib import PurePath
+from typing import Any
 
 from fedgen.basics.sharing import credentials
 from fedgen.custom import objects
@@ -44,14 +46,20 @@ def hash_values_in(reference: str) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class ChangedObject:
-    """The setting `key` had the object `stored`, and has `current`, in which the values with these `names` differ."""
+    """The setting `key` had the object `stored`, and has `current`, in which the values with these `names` differ.
+
+    Without names, its hash covers the bytecode of another version of `python`.
+    """
 
     key: str
     stored: str
     current: str
     names: frozenset[str]
+    python: str
 
     def describe(self, since: str) -> str:
+        if not self.names:
+            return f"{self.key}: may have changed since {since}, as objects of Python {self.python} cannot be compared"
         return f"{self.key}: {CodeChanges(self.names).describe_changed(since)}"
 
     def accept(self) -> None:
@@ -60,10 +68,19 @@ class ChangedObject:
             held.add_alias(self.stored)
 
 
+def other_python(environment: Mapping[str, Any]) -> str:
+    """Return the version of Python that began a run, such as "3.11", or "" if this process has the same."""
+    version = str(environment.get("python", "")).rpartition(".")[0]
+    return "" if version == platform.python_version().rpartition(".")[0] else version
+
+
 def find_changed_objects(
-    settings: object, stored_settings: object, stored_values: Mapping[str, Mapping[str, str]]
+    settings: object, stored_settings: object, stored_values: Mapping[str, Mapping[str, str]], python: str
 ) -> Iterator[ChangedObject]:
-    """Yield the objects that take the place of a stored one of the same function or class, but have other values."""
+    """Yield the objects that take the place of a stored one of the same function or class, but have other values.
+
+    If another version of `python` has hashed the stored ones, equal values are yielded too.
+    """
     current, stored = (
         [(key.removesuffix(".name"), reference) for key, reference in objects.references_in(each)]
         for each in (settings, stored_settings)
@@ -76,5 +93,6 @@ def find_changed_objects(
             continue
         gone.remove((key, earlier))
         before, now = stored_values.get(earlier, {}), hash_values_in(reference)
-        if names := frozenset(name for name in before.keys() & now.keys() if before[name] != now[name]):
-            yield ChangedObject(key, earlier, reference, names)
+        names = frozenset(name for name in before.keys() & now.keys() if before[name] != now[name])
+        if names or python:
+            yield ChangedObject(key, earlier, reference, names, python)

@@ -9,7 +9,7 @@ from fedgen.custom import objects
 from fedgen.errors import SettingError
 from fedgen.files.shared.outages import exists
 from fedgen.server.compare.differences import is_within
-from fedgen.server.run.resuming.object_values import ChangedObject, find_changed_objects
+from fedgen.server.run.resuming.object_values import ChangedObject, find_changed_objects, other_python
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, begun_folders
@@ -46,6 +46,8 @@ def _changed_objects(index: Index, settings: object) -> list[ChangedObject]:
     if not {*objects.references_in(common)} - {*objects.references_in(settings)}:
         return []
     stored_values: dict[str, Mapping[str, str]] = {}
-    for folder in begun_folders(index):
-        stored_values = {**(StoredRun(folder).code.object_values or {}), **stored_values}
-    return list(find_changed_objects(settings, common, stored_values))
+    python = ""
+    for run in map(StoredRun, begun_folders(index)):
+        stored_values = {**(run.code.object_values or {}), **stored_values}
+        python = python or other_python(run.environment)
+    return list(find_changed_objects(settings, common, stored_values, python))
