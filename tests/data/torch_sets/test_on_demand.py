@@ -123,12 +123,13 @@ def test_the_second_reading_draws_once_as_stored_runs_did(tiny: Tiny) -> None:
 def test_a_large_data_set_gives_the_same_run(
     kept_bytes: int, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expected = run_in(experiment_of(tiny, "none", reading=2), "whole")
+    training = {"engine": "stacked"}  # native takes no samples that are read on demand
+    expected = run_in(experiment_of(tiny, "none", reading=2, training=training), "whole")
     monkeypatch.setattr(scan, "KEPT_BYTES", kept_bytes)
     for module in (imported, lazy_samples):
         monkeypatch.setattr(module, "SMALL_BYTES", 0)
     assert reads_on_demand(load_dataset(experiment_of(tiny, "none")).x) == (not kept_bytes)
-    assert run_in(experiment_of(tiny, "none"), "lazy").sha256 == expected.sha256
+    assert run_in(experiment_of(tiny, "none", training=training), "lazy").sha256 == expected.sha256
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,8 @@ runs = {
     "peft": experiment(chat, {"name": load()}),
     "lora": experiment(texts, {"name": llama, "trained": "lora"}, compute_loss=compute_loss),
 }
-studies = {"function": experiment(chat | {"tokenizer": "./gpt"}, {"name": load}), "plain": experiment("digits", plain)}
+studies = {"function": experiment(chat | {"tokenizer": "./gpt"}, {"name": load})}
+studies["plain"] = experiment("digits", plain, engine="stacked")  # further seeds would get native, with other bits
 studies["spsa name"] = experiment(chat, {"name": "./llama", "trained": "lora"}, method="spsa")
 studies["spsa function"] = experiment(chat | {"tokenizer": "./gpt"}, {"name": load}, method="spsa")
 studies["spsa plain"] = experiment("digits", plain, method="spsa")
