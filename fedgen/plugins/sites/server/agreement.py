@@ -95,7 +95,7 @@ def own_samples(
     (`scales_apart`).
     """
     began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
-    experiment = with_values(experiment, data=_scaling_for_sites(experiment, accepted))
+    experiment = _with_default_scaling_of_sites(experiment)
 
     def load(key: str, chosen: Choice) -> Dataset:
         began_with_classes = accepted is not None and get(accepted.preparation, "targets.kind") == "classes"
@@ -105,6 +105,9 @@ def own_samples(
             return _load_server_samples(experiment, file, key, chosen)
 
     test = load("test", file.keys.test)
+    if accepted is not None and (omitted := _omitted_scalings(accepted, test)):
+        experiment = with_values(experiment, data=dict.fromkeys(omitted, True))
+        test = load("test", file.keys.test)
     if accepted is not None and began_merged:
         test = replace(test, intake=accepted.reading.intake)
     if file.keys.validation is None:
@@ -125,14 +128,21 @@ def _scaled_like(dataset: Dataset, other: Dataset) -> Dataset:
     return replace(dataset, test_x=wanted.scaled(samples) if wanted else samples)
 
 
-def _scaling_for_sites(experiment: Experiment, accepted: Offer | None) -> dict[str, bool]:
-    """Return the settings of the scaling that differ with sites. A run that has begun keeps those of its offer."""
-    in_preparation = {"standardise": "scaling", "standardise_targets": "targets.scaling"}
-    settings = {key: getattr(experiment.data, key) for key in in_preparation}
-    if accepted is not None:
-        return {key: True for key in settings if get(accepted.preparation, in_preparation[key]) and not settings[key]}
-    has_no_default = is_private(experiment) or experiment.privacy.sums == "secure" or experiment.training.compute_loss
-    return {key: False for key in settings if has_no_default and settings[key] == "default"}
+def _with_default_scaling_of_sites(experiment: Experiment) -> Experiment:
+    """Switch the default scaling off under privacy, secure sums and `compute_loss`."""
+    if not (is_private(experiment) or experiment.privacy.sums == "secure" or experiment.training.compute_loss):
+        return experiment
+    unset = [key for key in ("standardise", "standardise_targets") if getattr(experiment.data, key) == "default"]
+    return with_values(experiment, data=dict.fromkeys(unset, False))
+
+
+def _omitted_scalings(accepted: Offer, test: Dataset) -> list[str]:
+    """Return the settings whose scaling the sites have, although the stored run of 0.10 has recorded them as false."""
+    is_omitted = {
+        "standardise": get(accepted.preparation, "scaling") and test.scaling is None,
+        "standardise_targets": get(accepted.preparation, "targets.scaling") and test.target_scaling is None,
+    }
+    return [key for key, value in is_omitted.items() if value]
 
 
 def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:

@@ -11,6 +11,7 @@ import fedgen
 from fedgen.federation.defaults import resolve_auto
 from fedgen.plugins.sites.export import export_own_model
 from fedgen.plugins.sites.server import agreement
+from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.server.migrations.corrections import faults_of
 
 REGRESSION = {"model": {"loss": "mse", "metrics": ["r_squared"]}}
@@ -97,3 +98,14 @@ def test_an_earlier_run_keeps_its_validation_samples(train, monkeypatch):
     assert fedgen.resume(folder, rounds=4).metrics["validation_accuracy"] < 0.9
     (fault,) = faults_of(folder)
     assert "validation samples" in fault
+
+
+def test_the_norm_of_embeddings_is_not_taken_for_a_scaling_that_the_settings_omit(tmp_path):
+    x, y = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32), np.arange(40) % 2
+    np.savez(tmp_path / "features.npz", x_train=x[:30], y_train=y[:30], x_test=x[30:], y_test=y[30:])
+    test = {"name": "features", "path": "features.npz", "norm": 10.0}
+    file = SitesFile(tmp_path / "sites.toml", SitesKeys.model_validate({"names": [*sites.NAMES], "test": test}))
+    asked = agreement.for_sites(experiment(data=UNSCALED, runtime={"data_dir": str(tmp_path)}), file)
+    first = agreement.own_samples(asked, file)
+    assert first.scaling is not None
+    assert agreement.own_samples(asked, file, agreement.offer_of(asked, first)).sha256 == first.sha256
