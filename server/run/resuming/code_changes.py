@@ -35,7 +35,7 @@ from fedgen.errors import SettingError
 from fedgen.files.keys import strings_in_settings
 from fedgen.server.run.resuming.code_mentions import CodeMentions
 from fedgen.server.run.resuming.current_inputs import CurrentInputs
-from fedgen.server.run.resuming.object_values import hash_values_in
+from fedgen.server.run.resuming.object_values import PYTHON_VERSION, hash_values_in
 from fedgen.server.run.resuming.package_versions import package_versions
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import (
@@ -53,8 +53,6 @@ from fedgen.server.store.named_inputs import NamedInputs
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.used_code import UsedCode, short_hash
 from fedgen.settings.experiment import Experiment
-
-VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 ALL_SAMPLES = "all_samples_sha256"
 """In the "data" of environment.json: the hash of all custom samples."""
@@ -210,7 +208,7 @@ class CurrentCode:
         return CodeIdentity(**self._variable_fields(names, folder, like))
 
     def _variable_fields(self, names: tuple[str, ...], folder: Path, like: CodeIdentity | None) -> dict[str, Any]:
-        before = like.variables if like is not None and like.variables.get(PYTHON) == VERSION else {}
+        before = like.variables if like is not None and like.variables.get(PYTHON) == PYTHON_VERSION else {}
         place = before.get(PLACE) or str(folder.resolve())
         # Earlier versions hashed every variable as a whole, rather than the fields that are read of it.
         with_fields = {FIELD.sub("", name) for name in before if "." in name or "[" in name}
@@ -224,7 +222,7 @@ class CurrentCode:
             return {}
         as_recorded = {name: before.get(name, "") for name, value in variables.hashes.items() if value == LEFT_OUT}
         return {
-            "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes, **as_recorded},
+            "variables": {PYTHON: PYTHON_VERSION, PLACE: place, **variables.hashes, **as_recorded},
             "portable_variables": variables.portable_hashes,
             "exact_variables": variables.exact_hashes,
             "imports_late": variables.imports_late,

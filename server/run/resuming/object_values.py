@@ -6,7 +6,7 @@ An object's reference is one hash of everything in it, so a run also records a h
 from __future__ import annotations
 
 import os
-import platform
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -21,6 +21,8 @@ from fedgen.custom.analysis.reachable_code import find_reach
 from fedgen.server.run.resuming.named_outputs import held_values
 from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.used_code import short_hash
+
+PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 MOST_VALUES = 1000
 """An object with more names, as in a vocabulary, gets no record."""
@@ -71,7 +73,7 @@ class ChangedObject:
 def other_python(environment: Mapping[str, Any]) -> str:
     """Return the version of Python that began a run, such as "3.11", or "" if this process has the same."""
     version = str(environment.get("python", "")).rpartition(".")[0]
-    return "" if version == platform.python_version().rpartition(".")[0] else version
+    return "" if version == PYTHON_VERSION else version
 
 
 def find_changed_objects(
