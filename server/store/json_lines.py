@@ -40,6 +40,7 @@ def whole_lines(path: Path, notices: list[str] | None = None) -> Iterator[tuple[
                 return
             if text != b"\n":
                 yield number, text
+        lines.clear()  # before the next ones need memory
         if size < BYTES_AT_ONCE:  # the end, for which the file need not be opened again
             return
 
