@@ -19,6 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 import covering
+import installed_snapshots
 import missing_extras
 import networks
 import pretended
@@ -72,6 +73,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("release" if config.option.release else "fedgen" if is_short else "slow")
     config.pluginmanager.register(NamedTests(config, later_commands))
     config.pluginmanager.register(missing_extras)
+    config.pluginmanager.register(installed_snapshots)
     if config.option.passed_log:
         config.pluginmanager.register(PassedLog(config.option.passed_log.resolve()))
     if config.option.cost_log and is_short:  # more examples would make a Hypothesis test look slow

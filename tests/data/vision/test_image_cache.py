@@ -121,10 +121,7 @@ def test_a_worker_takes_the_coordinators_scan_and_checks_what_it_reads(
     monkeypatch.setenv("FEDGEN_CACHE_DIR", str(tmp_path / "other cache"))
     opened.clear()
     worker = Worker()
-    try:
-        assert worker.start(setup_of(there, (), True, federation.probe)).introduction == expected
-    finally:
-        measurements.GIVEN.clear()
+    assert worker.start(setup_of(there, (), True, federation.probe)).introduction == expected
     assert len(opened) < IMAGES / 2
     assert torch.equal(worker.federation.data.x[:], federation.data.x[:])
     file = Path(opened[0])

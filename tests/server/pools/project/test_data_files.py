@@ -12,12 +12,9 @@ from isolated_cluster import write_files
 from paths import ROOT
 
 from fedgen import Experiment
-from fedgen.clients.project import snapshot as installation
-from fedgen.clients.project.files import remove_inputs
 from fedgen.clients.worker import Worker, introduction
 from fedgen.custom import records
 from fedgen.federation import Federation
-from fedgen.files.folders import RECEIVED, RECEIVED_PATTERNS
 from fedgen.server.pools.project import data_files
 from fedgen.server.pools.project.notes import sending_notes
 from fedgen.server.pools.worker_records import setup_of
@@ -36,14 +33,9 @@ def project(tmp_path, monkeypatch):
     write_files(tmp_path / "driver/project", FILES)
     (tmp_path / "node").mkdir()
     monkeypatch.chdir(tmp_path / "driver/project")
-    monkeypatch.setattr(installation, "_state", installation._Installation())
     monkeypatch.setattr("fedgen.registry._SEARCHED", [])  # the folders of earlier tests' experiments
     monkeypatch.setattr("sys.argv", ["script"])
-    yield Path.cwd()
-    installation._state.begin("")
-    remove_inputs()
-    RECEIVED.clear()
-    RECEIVED_PATTERNS.clear()
+    return Path.cwd()
 
 
 def experiment_with(train, test="held/test.csv", **runtime):
