@@ -143,3 +143,15 @@ def test_a_participant_may_number_the_classes_differently(tmp_path, name, has_sc
     save(tmp_path / "site.parquet", NAMES[::-1])
     site = read_labelled(read_preparation(result.folder, settings), tmp_path / "site.parquet", tmp_path)
     assert site.y.tolist() == [0, 1, 2] * 20
+
+
+@each_dataset
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_predictions_stand_beside_the_names_of_the_true_classes(tmp_path, name, is_exported):
+    settings = experiment(DATASETS[name](save(tmp_path / "pain.parquet")), tracking={"report": False})
+    folder = fedgen.run(settings, tmp_path / "run", progress=False).folder
+    if is_exported:
+        folder = fedgen.export(folder, tmp_path / "exported")
+    predictions = fedgen.predict(folder, save(tmp_path / "new.parquet", NAMES[::-1]))
+    assert [*predictions.beside["label"]] == NAMES * 20 + ["-1"] * 10
+    assert {*predictions.labels} <= {*NAMES}
