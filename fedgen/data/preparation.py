@@ -85,7 +85,8 @@ class Preparation:
     `target` and `unit` name the predicted column and its unit. With `unit_norm`, each sample is divided by its L2 norm
     after the scaling. `output_kind` is the resolved `model.output_kind`, and `given_y` and `target_scaling` are those
     of `Dataset`; the module itself applies the latter. Neither scaling includes the `model_scaling`, which is folded
-    into the saved weights.
+    into the saved weights. With `has_soft_labels`, the targets are numbers from 0 to 1, and the outputs their logits.
+    It follows from the loss, and is not stored.
     """
 
     intake: InputReader
@@ -101,6 +102,7 @@ class Preparation:
     given_y: tuple[str, tuple[int, ...]] | None = None
     target_scaling: Scaling | None = None
     model_scaling: Scalings = field(default_factory=Scalings)
+    has_soft_labels: bool = False
 
     @classmethod
     def of(cls, dataset: Dataset) -> Preparation:

@@ -63,8 +63,9 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
     config = deepcopy(module.model.config)
     config.architectures = [type(module.model).__name__]
     config.dtype = torch.float32  # transformers would otherwise round the weights to the original dtype
-    if config.architectures[0].endswith("Classification") and preparation.targets.kind in PROBLEM_TYPES:
-        config.problem_type = PROBLEM_TYPES[preparation.targets.kind]
+    kind = "labels" if preparation.has_soft_labels else preparation.targets.kind
+    if config.architectures[0].endswith("Classification") and kind in PROBLEM_TYPES:
+        config.problem_type = PROBLEM_TYPES[kind]
     with TemporaryDirectory() as scratch:
         if isinstance(preparation.intake, Prompts):
             _save_chat_format(preparation.intake, scratch)

@@ -130,6 +130,16 @@ def test_a_classifier_of_pairs_takes_the_step_of_transformers(task, models, tmp_
     assert metric in result.metrics
 
 
+@pytest.mark.parametrize("task", TEXT_TASKS)
+def test_the_export_of_a_classifier_has_the_loss_of_its_run(task, models, tmp_path):
+    label, outputs, _ = TEXT_TASKS[task]
+    records = pairs(label)
+    result = run(one_step(records, classifier(models, num_labels=outputs)), tmp_path / "run")
+    export(result, tmp_path / "exported")
+    loaded = hf.AutoModelForSequenceClassification.from_pretrained(tmp_path / "exported")
+    assert loaded(**collated(records)).loss.item() == pytest.approx(result.metrics["loss"], rel=1e-4)
+
+
 @pytest.mark.parametrize("name", ["masked", "llama"])
 def test_the_mask_decides_if_a_text_ends_with_the_padding_token(name, models, tmp_path):
     records = without(pairs(), "token_type_ids")
