@@ -491,6 +491,8 @@ def user_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
     def write(name: str, source: str) -> Path:
         path = tmp_path / f"{name}.py"
         path.write_text(source)
+        if name not in written:  # another test may have imported a module of this name, such as an example
+            monkeypatch.delitem(sys.modules, name, raising=False)
         written.append(name)
         return path
 
