@@ -203,9 +203,8 @@ class Site:
         samples = self.samples_for(offer, experiment)
         entry = SentAnswer(MANIFEST, offer.digest, manifest.run)
         allow = self.file.keys.allow
-        label_counts = (
-            samples.label_counts if allow.reveals_labels else self.states.reported_label_counts(manifest, client)
-        )
+        tells_counts = allow.reveals_labels and samples.dataset.kind == "classes"
+        label_counts = samples.label_counts if tells_counts else self.states.reported_label_counts(manifest, client)
         check_manifest(manifest, experiment.end_to_end_encrypted, client, label_counts)
         if manifest.keys:
             self._check_peers(manifest)

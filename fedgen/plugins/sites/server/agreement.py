@@ -86,23 +86,23 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
 
 
 def own_samples(
-    experiment: Experiment, file: SitesFile, accepted: Offer | None = None, scales_apart: bool = False
+    experiment: Experiment, file: SitesFile, accepted: Offer | None = None, sha256_if_apart: str = ""
 ) -> Dataset:
     """Load the server's test samples, which also define how sites read theirs, and its validation samples.
 
     A run that has begun keeps the kind of labels and the merged categories of the offer that its sites have `accepted`.
-    Validation samples get the scaling of the test samples, unless the run began with a scaling of their own
-    (`scales_apart`).
+    Validation samples get the scaling of the test samples. In a run that began before they did, their file was scaled
+    by its own statistics or not at all, and the recorded hash of its samples (`sha256_if_apart`) tells which.
     """
     began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
     experiment = _with_default_scaling_of_sites(experiment)
 
-    def load(key: str, chosen: Choice) -> Dataset:
+    def load(key: str, chosen: Choice, **data: bool) -> Dataset:
         began_with_classes = accepted is not None and get(accepted.preparation, "targets.kind") == "classes"
         if began_with_classes and chosen.name in WITH_KIND and chosen.params["kind"] == "auto":
             chosen = Choice.model_validate({**chosen.model_dump(), "kind": "classes"})
         with reading_sample(not began_merged):
-            return _load_server_samples(experiment, file, key, chosen)
+            return _load_server_samples(with_values(experiment, data=data), file, key, chosen)
 
     test = load("test", file.keys.test)
     if accepted is not None and (omitted := _omitted_scalings(accepted, test)):
@@ -112,11 +112,19 @@ def own_samples(
         test = replace(test, intake=accepted.reading.intake)
     if file.keys.validation is None:
         return test
-    validation = load("validation", file.keys.validation)
+
+    # The test samples have decided whether to scale, so that a resumed run, whose settings say so, reads the same bits.
+    validation = load("validation", file.keys.validation, standardise=test.is_standardised)
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
-    if not scales_apart:
+    if not sha256_if_apart:
         validation = _scaled_like(validation, test)
+    elif _with_validation(test, validation).sha256 != sha256_if_apart:
+        validation = load("validation", file.keys.validation, standardise=not test.is_standardised)
+    return _with_validation(test, validation)
+
+
+def _with_validation(test: Dataset, validation: Dataset) -> Dataset:
     return replace(test, x=validation.test_x, y=validation.test_y)
 
 

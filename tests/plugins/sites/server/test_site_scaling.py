@@ -8,11 +8,13 @@ import sites
 from site_runs import experiment, joined, played  # noqa: F401
 
 import fedgen
+from fedgen.federation.data.standardising import resolve_standardising
 from fedgen.federation.defaults import resolve_auto
 from fedgen.plugins.sites.export import export_own_model
 from fedgen.plugins.sites.server import agreement
 from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.server.migrations.corrections import faults_of
+from fedgen.settings.experiment import with_values
 
 REGRESSION = {"model": {"loss": "mse", "metrics": ["r_squared"]}}
 UNSCALED = {"standardise": False, "standardise_targets": False}
@@ -22,7 +24,7 @@ UNSCALED = {"standardise": False, "standardise_targets": False}
 def train(joined, tmp_path):
     """train(name, **tables) runs three sites whose columns and prices are far from size 1."""
 
-    def train(name, validation=False, **tables):
+    def train(name, validation=False, allow=None, **tables):
         folder, random = tmp_path / name, np.random.default_rng(0)
         for site in (*sites.NAMES, "test"):
             x = random.normal(size=(100, 2))
@@ -35,7 +37,7 @@ def train(joined, tmp_path):
             header, *rows = (folder / "test.csv").read_text().splitlines(keepends=True)
             sites.write(folder / "older.csv", "".join([header, *sorted(rows)[50:]]))
             sites.write(file, file.read_text() + 'validation = { name = "table", path = "older.csv" }\n')
-        train.sites = {site: sites.site(folder, site, data=f"{site}.csv") for site in sites.NAMES}
+        train.sites = {site: sites.site(folder, site, allow, data=f"{site}.csv") for site in sites.NAMES}
         joined(sites.MemoryTransport(train.sites))
         return played(experiment(**{"training": {"steps": 20}, **tables}), folder, file)
 
@@ -98,6 +100,52 @@ def test_an_earlier_run_keeps_its_validation_samples(train, monkeypatch):
     assert fedgen.resume(folder, rounds=4).metrics["validation_accuracy"] < 0.9
     (fault,) = faults_of(folder)
     assert "validation samples" in fault
+
+
+def write_tables(folder, deviations):
+    """Write the server's tables, whose columns have these {file: standard deviation}, and return its file."""
+    random = np.random.default_rng(0)
+    for name, deviation in deviations.items():
+        x = random.normal(size=(100, 2))
+        x = deviation * (x - x.mean(0)) / x.std(0)
+        rows = (f"{age:.3f},{pay:.3f},{int(age + pay > 0)}\n" for age, pay in x)
+        sites.write(folder / f"{name}.csv", "age,pay,outcome\n" + "".join(rows))
+    tables = {name: {"name": "table", "path": f"{name}.csv"} for name in deviations}
+    return SitesFile(folder / "sites.toml", SitesKeys.model_validate({"names": [*sites.NAMES], **tables}))
+
+
+OTHER_DECISIONS = [("default", 1.5, 2.5), ("default", 2.5, 1.5), ("auto", 30, 3), ("auto", 3, 30)]
+
+
+@pytest.mark.parametrize(("setting", "test", "validation"), OTHER_DECISIONS)
+def test_validation_samples_do_not_decide_on_their_scaling(tmp_path, setting, test, validation):
+    file = write_tables(tmp_path, {"test": test, "validation": validation})
+    asked = agreement.for_sites(experiment(data={"standardise": setting}), file)
+    first = agreement.own_samples(asked, file)
+    assert first.is_standardised == (test > validation)
+    assert first.x.std() / first.test_x.std() == pytest.approx(validation / test, rel=0.1)
+    resolved = with_values(asked, data=resolve_standardising(asked, first))
+    assert agreement.own_samples(resolved, file, agreement.offer_of(asked, first)).sha256 == first.sha256
+
+
+@pytest.mark.parametrize("is_test_scaled", [False, True])
+def test_an_earlier_run_resumes_if_only_one_of_its_files_was_scaled(train, monkeypatch, is_test_scaled):
+    load = agreement._load_server_samples
+
+    def load_as_release(asked, file, key, chosen):
+        return load(with_values(asked, data={"standardise": is_test_scaled == (key == "test")}), file, key, chosen)
+
+    with monkeypatch.context() as release:
+        release.setattr(agreement, "_scaled_like", lambda dataset, other: dataset)
+        release.setattr(agreement, "_load_server_samples", load_as_release)
+        release.setattr(resolve_auto, "resolve_standardising", lambda *_: UNSCALED)
+        folder = train("earlier", validation=True).folder
+    forget_correction(folder, "validation_at_sites")
+    assert fedgen.resume(folder, rounds=4).rounds == 4
+
+
+def test_a_site_that_tells_its_label_counts_takes_part_in_a_regression(train):
+    assert train("telling", allow={"tell": ["label_counts"]}, **REGRESSION).metrics["r_squared"] > 0.9
 
 
 def test_the_norm_of_embeddings_is_not_taken_for_a_scaling_that_the_settings_omit(tmp_path):
