@@ -47,3 +47,40 @@ def test_a_study_keeps_its_runs_once_its_objects_are_accepted(tiny, tmp_path):
         fedgen.sweep(experiment, seeds=2, out=tmp_path, runs_at_once=1)
     study = fedgen.sweep(experiment, seeds=2, out=tmp_path, runs_at_once=1, accept_code=True)
     assert (study.runs[0].folder, len(study.runs), len(study.table().rows)) == (stored.folder, 2, 1)
+
+
+def earlier_multiple(factor):
+    return lambda outputs, y: factor * cross_entropy(outputs, y, reduction="none")
+
+
+def equal_multiple(factor):
+    return lambda outputs, y: factor * cross_entropy(outputs, target=y, reduction="none")
+
+
+@pytest.mark.extra
+def test_swept_objects_are_recognised_by_their_names_and_values(tiny, tmp_path):
+    def hashes(make_loss, *factors, **options):
+        grid = {"model.loss": [*map(make_loss, factors)]}
+        study = fedgen.sweep(tiny(), grid=grid, seeds=1, out=tmp_path, runs_at_once=1, **options)
+        return {run.folder: fedgen.Result.open(run.folder).sha256 for run in study.runs}
+
+    with under_earlier_python():
+        stored = hashes(earlier_multiple, 1.0, 2.0)
+    with pytest.raises(fedgen.SettingError, match=r"model\.loss.*Python 3\.11.*accept_code=True"):
+        hashes(equal_multiple, 1.0, 2.0)
+    extended = hashes(equal_multiple, 3.0, 2.0, 1.0, accept_code=True)
+    assert stored.items() < extended.items()
+    assert len(set(extended.values())) == len(extended) == 3
+    assert hashes(equal_multiple, 3.0, 2.0, 1.0) == extended
+
+
+@pytest.mark.extra
+def test_swept_objects_that_cannot_be_told_apart_get_no_stored_run(tiny, tmp_path):
+    def named_alike(*losses):
+        for loss in losses:
+            loss.__name__ = loss.__qualname__ = "loss"
+        return {"grid": {"model.loss": [*losses]}, "seeds": 1, "out": tmp_path, "runs_at_once": 1}
+
+    with under_earlier_python():
+        fedgen.sweep(tiny(), **named_alike(earlier_loss(), lambda outputs, y: -outputs.log_softmax(1)[:, 0]))
+    assert len(fedgen.sweep(tiny(), **named_alike(equal_loss()), accept_code=True).runs) == 3
