@@ -459,6 +459,14 @@ def without_temporary_modules(tmp_path_factory: pytest.TempPathFactory) -> Itera
             del sys.modules[name]
 
 
+@pytest.fixture(scope="module", autouse=True)
+def without_searched_folders() -> Iterator[None]:
+    """Forget the folders of a file's experiments, in which later tests would find files that they expect to miss."""
+    before = [*registry._SEARCHED]
+    yield
+    registry._SEARCHED[:] = before
+
+
 @pytest.fixture
 def cluster() -> None:
     """The same as the marker `ray`."""

@@ -1,4 +1,4 @@
-"""A worker in pytest's process leaves nothing to later tests (tests/helpers/installed_snapshots.py)."""
+"""A worker in pytest's process serves no module to later tests (tests/helpers/installed_snapshots.py)."""
 
 import sys
 from importlib import import_module
