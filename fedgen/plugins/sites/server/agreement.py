@@ -114,7 +114,9 @@ def own_samples(
         return test
 
     # The test samples have decided whether to scale, so that a resumed run, whose settings say so, reads the same bits.
-    validation = load("validation", file.keys.validation, standardise=test.is_standardised)
+    # The constants of start weights need no such decision.
+    decision = {} if experiment.data.standardise == "weights" else {"standardise": test.is_standardised}
+    validation = load("validation", file.keys.validation, **decision)
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
     if not sha256_if_apart:
