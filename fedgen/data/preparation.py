@@ -136,28 +136,13 @@ class Preparation:
             return self.normalise(x.to(self.dtype))
         return self.normalise(self.scaling.scaled(x.to(self.scaling.mean.dtype)))
 
-    def with_class_names(self, raw: RawSamples, path: Path) -> RawSamples:
-        """Replace the numbers of the true labels by their names, if `path` is a Parquet file with a `ClassLabel`."""
-        names = self._declared_names(raw, path)
-        if not names:
+    def with_named_labels(self, raw: RawSamples, path: Path) -> RawSamples:
+        """Name the true labels of a Parquet file's `ClassLabel`, if the model's predictions are such names."""
+        names = class_names_in(path, self.target) if self.target in raw.beside else []
+        if {*names}.isdisjoint(self.targets.names):
             return raw
-        agreed = names if self.targets.has_declared_order else self.targets.names
-        labels = as_agreed(_cells(self.target, raw.beside, path), names, agreed)
+        labels = as_agreed(_cells(self.target, raw.beside, path), names, agreed=names)
         return replace(raw, beside={**raw.beside, self.target: labels})
-
-    def for_training(self, raw: RawSamples, path: Path) -> RawSamples:
-        """Name the classes of a Parquet file's `ClassLabel`, and leave out its rows without a label."""
-        if not self._declared_names(raw, path):
-            return raw
-        is_labelled = np.array(_cells(self.target, raw.beside, path)) != str(MISSING_LABEL)
-        remarks = (*raw.remarks, *warn_of_missing_labels(str(path), is_labelled))
-        return replace(self.with_class_names(raw, path), blank=raw.blank | ~is_labelled, remarks=remarks)
-
-    def _declared_names(self, raw: RawSamples, path: Path) -> list[str]:
-        """Return the names of a file's `ClassLabel`; none for a stored run that has its missing label as a class."""
-        if self.target not in raw.beside or str(MISSING_LABEL) in self.targets.names:
-            return []
-        return class_names_in(path, self.target)
 
     def normalise(self, x: Tensor) -> Tensor:
         """Apply the last step of the preprocessing to scaled samples x[s, ...]."""
@@ -303,7 +288,7 @@ def read_labelled(
     remarks: dict[str, None] = {}  # an ordered set
     try:
         for read in preparation.intake.read_labelled(path, folder):
-            raw = preparation.for_training(read, path)
+            raw = _with_class_names(preparation, read, path)
             if every_row and raw.blank.any():
                 errors.lines.append(f"{path}: {int(raw.blank.sum()):,} rows would be left out; fill their empty cells")
             with errors.collecting():
@@ -317,7 +302,7 @@ def read_labelled(
         if not is_about_target:
             with errors.collecting():
                 for raw in preparation.intake.read(path, True, folder):
-                    _targets(preparation, preparation.for_training(raw, path), path)
+                    _targets(preparation, _with_class_names(preparation, raw, path), path)
 
     # The readers word their remedies for prediction, with options that a participant does not have.
     instead = AGREED if preparation.target else "or leave such samples out"
@@ -341,6 +326,23 @@ def read_labelled(
         schema=schema,
         remarks=tuple(remarks),
         intake=preparation.intake,
+    )
+
+
+def _with_class_names(preparation: Preparation, raw: RawSamples, path: Path) -> RawSamples:
+    """Replace the numbers of a Parquet file's `ClassLabel` by its names, and leave out its rows without a label."""
+    column, targets = preparation.target, preparation.targets
+    names = class_names_in(path, column)
+    if not names or column not in raw.beside or str(MISSING_LABEL) in targets.names:
+        return raw
+    cells = _cells(column, raw.beside, path)
+    is_labelled = np.array(cells) != str(MISSING_LABEL)
+    agreed = names if targets.has_declared_order else targets.names
+    return replace(
+        raw,
+        beside={**raw.beside, column: as_agreed(cells, names, agreed)},
+        blank=raw.blank | ~is_labelled,
+        remarks=(*raw.remarks, *warn_of_missing_labels(str(path), is_labelled)),
     )
 
 

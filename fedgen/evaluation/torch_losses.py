@@ -39,8 +39,6 @@ CROSS_ENTROPY_LOSSES = (functional.cross_entropy, functional.nll_loss)
 
 REGRESSION_LOSSES = (functional.mse_loss, functional.l1_loss, functional.huber_loss, functional.smooth_l1_loss)
 
-SIGMOID_LOSSES = (functional.binary_cross_entropy_with_logits, functional.multilabel_soft_margin_loss)
-
 EXPECTED_SCALES: Mapping[Callable[..., Tensor], tuple[str, ...]] = {
     functional.cross_entropy: ("logits", "log_probabilities"),
     functional.nll_loss: ("log_probabilities",),

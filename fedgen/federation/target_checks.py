@@ -16,7 +16,7 @@ from fedgen.data.partition import LabelPartition, Partition
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.evaluation.losses import absolute_error, huber, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import REGRESSION_LOSSES, SIGMOID_LOSSES
+from fedgen.evaluation.torch_losses import REGRESSION_LOSSES
 from fedgen.federation.measures import find_measure
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.label_kinds import advise_on_kind
@@ -73,11 +73,6 @@ def has_regression_loss(experiment: Experiment) -> bool:
     """Return whether `model.loss` is a loss of regression, of fedgen or of torch."""
     loss = find_measure("loss", experiment.model.loss)
     return loss in (mean_squared_error, absolute_error, huber) or getattr(loss, "function", None) in REGRESSION_LOSSES
-
-
-def has_sigmoid_loss(experiment: Experiment) -> bool:
-    """Return whether `model.loss` is a loss of torch that takes each output for the logit of a label of its own."""
-    return getattr(registry.find("loss", experiment.model.loss_name), "function", None) in SIGMOID_LOSSES
 
 
 def has_own_data(experiment: Experiment) -> bool:

@@ -21,6 +21,13 @@ TORCH_REGRESSION_LOSS = re.compile(
 )
 """The names that settings give to the classes, functions and objects of torch's losses of regression."""
 
+TORCH_SIGMOID_LOSS = re.compile(
+    r"(torch\.nn[\w.]*|object):"
+    r"((BCEWithLogits|MultiLabelSoftMargin)Loss|binary_cross_entropy_with_logits|multilabel_soft_margin_loss)"
+    r"(-[0-9a-f]+)?"
+)
+"""The same for torch's losses that apply a sigmoid to each output."""
+
 
 def is_regression_loss(name: object) -> bool:
     """Return whether `model.loss` names a loss of regression. It needs neither torch nor the loss's object.
@@ -45,6 +52,15 @@ def is_robust_loss(name: object) -> bool:
 def has_threshold(name: object) -> bool:
     """Return whether `model.loss` names a loss of regression that is linear beyond a threshold."""
     return is_regression_loss(name) and bool(re.search("(?i)huber|smooth", str(name)))
+
+
+def is_sigmoid_loss(name: object) -> bool:
+    """Return whether `model.loss` names a loss of torch that takes each output for the logit of a label of its own.
+
+    >>> [*map(is_sigmoid_loss, ("torch.nn:BCEWithLogitsLoss", "object:BCEWithLogitsLoss-0123456789ab", "huber"))]
+    [True, True, False]
+    """
+    return bool(TORCH_SIGMOID_LOSS.fullmatch(str(name)))
 
 
 def advise_on_kind(dataset: Choice, kind: str) -> str:

@@ -155,3 +155,12 @@ def test_predictions_stand_beside_the_names_of_the_true_classes(tmp_path, name, 
     predictions = fedgen.predict(folder, save(tmp_path / "new.parquet", NAMES[::-1]))
     assert [*predictions.beside["label"]] == NAMES * 20 + ["-1"] * 10
     assert {*predictions.labels} <= {*NAMES}
+
+
+def test_the_true_classes_are_named_although_the_model_lacks_one(tmp_path):
+    rows = [f"pain,{row % 2}.{row},{NAMES[row % 2]}" for row in range(30)]
+    (tmp_path / "pain.csv").write_text("\n".join(["text,size,label", *rows]))
+    model = {"name": "logistic"}
+    settings = experiment(DATASETS["table"](str(tmp_path / "pain.csv")), model=model, tracking={"report": False})
+    result = fedgen.run(settings, tmp_path / "run", progress=False)
+    assert [*fedgen.predict(result, save(tmp_path / "new.parquet", unlabelled=0)).beside["label"]] == NAMES * 20
