@@ -89,25 +89,21 @@ def find_changed_objects(
     )
     gone = [each for each in stored if each[1] not in {reference for _, reference in current}]
     for key, reference in (each for each in current if each not in stored):
-        earlier = next((old for old_key, old in gone if old_key == key and _have_one_name(old, reference)), None)
+        earlier = next((old for old_key, old in gone if old_key == key and have_one_name(old, reference)), None)
         if earlier is None:
             continue
         gone.remove((key, earlier))
-        names = _changed_values(reference, stored_values.get(earlier, {}))
+        names = changed_values(reference, stored_values.get(earlier, {}))
         if names or python:
             yield ChangedObject(key, earlier, reference, names, python)
 
 
-def has_name_and_values_of(reference: str, stored: str, stored_values: Mapping[str, Mapping[str, str]]) -> bool:
-    """Return whether an object is of the same function or class as a `stored` one, and no recorded value differs."""
-    return _have_one_name(reference, stored) and not _changed_values(reference, stored_values.get(stored, {}))
-
-
-def _have_one_name(first: str, second: str) -> bool:
+def have_one_name(first: str, second: str) -> bool:
     """Return whether two references differ at most in the hashes with which they end."""
     return first.rpartition("-")[0] == second.rpartition("-")[0]
 
 
-def _changed_values(reference: str, before: Mapping[str, str]) -> frozenset[str]:
+def changed_values(reference: str, before: Mapping[str, str]) -> frozenset[str]:
+    """Return the names of the values that an object had `before`, and that differ now."""
     now = hash_values_in(reference)
     return frozenset(name for name in before.keys() & now.keys() if before[name] != now[name])

@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from itertools import chain, product
+from collections.abc import Mapping
 from pathlib import Path
 
 from fedgen.custom import objects
 from fedgen.errors import SettingError
 from fedgen.files.shared.outages import exists
 from fedgen.server.compare.differences import is_within
-from fedgen.server.run.resuming.object_values import (
-    ChangedObject,
-    find_changed_objects,
-    has_name_and_values_of,
-    other_python,
-)
+from fedgen.server.run.resuming.object_values import ChangedObject, find_changed_objects, other_python
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, begun_folders
+from fedgen.server.study.reuse.swept_functions import find_swept_functions
 from fedgen.server.study.runner import StudyOptions
 
 
@@ -34,7 +28,9 @@ def stored_references(folder: Path, settings: object, options: StudyOptions) -> 
     index = Index.read(folder)
     pairs = {**index.references, **objects.earlier_references(settings, stored=[index.base, index.runs, index.unlike])}
     renamed = objects.rename_references(settings, pairs)
-    changes = [] if options.rerun_changed else [*_changed_objects(index, renamed), *_swept_objects(index, renamed)]
+    changes: list[ChangedObject] = []
+    if not options.rerun_changed:
+        changes = [*_changed_objects(index, renamed), *find_swept_functions(index, renamed, taken={*pairs.values()})]
     for changed in changes:
         if not options.accept_code:
             raise SettingError(
@@ -60,29 +56,3 @@ def _changed_objects(index: Index, settings: object) -> list[ChangedObject]:
         stored_values = {**(run.code.object_values or {}), **stored_values}
         python = python or other_python(run.environment)
     return list(find_changed_objects(settings, common, stored_values, python))
-
-
-def _swept_objects(index: Index, settings: object) -> Iterator[ChangedObject]:
-    """Yield the swept objects that another version of Python has hashed, where names and values leave no doubt."""
-    in_study = {reference for _, reference in objects.references_in([index.base, index.runs, index.unlike])}
-    current = {reference for _, reference in objects.references_in(settings)}
-    if current <= in_study:
-        return
-
-    # Pair each stored object that is gone with every new one that it may be.
-    candidates: dict[tuple[str, str], ChangedObject] = {}
-    for folder in begun_folders(index):
-        swept = () if folder.name in index.earlier else objects.references_in(index.runs[folder.name])
-        gone = [(key, stored) for key, stored in swept if stored not in current]
-        run = StoredRun(folder)
-        if not (gone and (python := other_python(run.environment))):
-            continue
-        for (key, stored), reference in product(gone, sorted(current - in_study)):
-            if has_name_and_values_of(reference, stored, run.code.object_values or {}):
-                changed = ChangedObject(key.removesuffix(".name"), stored, reference, frozenset(), python)
-                candidates[stored, reference] = changed
-
-    occurrences = Counter(chain.from_iterable(candidates))
-    for (stored, reference), changed in candidates.items():
-        if occurrences[stored] == occurrences[reference] == 1:
-            yield changed

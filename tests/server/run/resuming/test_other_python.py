@@ -1,11 +1,14 @@
 """Runs and studies with Python objects, whose hashes cover bytecode, continue under another version of Python."""
 
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
+from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedgen
+from fedgen.server.run.resuming import object_values
 
 
 def earlier_loss():
@@ -17,8 +20,10 @@ def equal_loss():
     return lambda outputs, y: cross_entropy(outputs, target=y, reduction="none")
 
 
+@contextmanager
 def under_earlier_python():
-    return patch("platform.python_version", lambda: "3.11.7")
+    with patch("platform.python_version", lambda: "3.11.7"), patch.object(object_values, "PYTHON_VERSION", "3.11"):
+        yield
 
 
 def test_a_run_continues_once_its_objects_are_accepted(tiny, run_in):
@@ -74,13 +79,53 @@ def test_swept_objects_are_recognised_by_their_names_and_values(tiny, tmp_path):
     assert hashes(equal_multiple, 3.0, 2.0, 1.0) == extended
 
 
-@pytest.mark.extra
-def test_swept_objects_that_cannot_be_told_apart_get_no_stored_run(tiny, tmp_path):
-    def named_alike(*losses):
-        for loss in losses:
-            loss.__name__ = loss.__qualname__ = "loss"
-        return {"grid": {"model.loss": [*losses]}, "seeds": 1, "out": tmp_path, "runs_at_once": 1}
+def other_loss():
+    return lambda outputs, y: cross_entropy(outputs, y, reduction="none") ** 2
 
+
+@pytest.fixture
+def folders_of(tiny, tmp_path):
+    """folders_of(key, *values, **options) sweeps one setting, and returns the names of all runs of the study."""
+
+    def sweep(key, *values, model=None, **options):
+        experiment = tiny(model=model or {})
+        study = fedgen.sweep(experiment, grid={key: [*values]}, seeds=1, out=tmp_path, runs_at_once=1, **options)
+        return {run.folder.name for run in study.runs}
+
+    return sweep
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_swept_functions_that_cannot_be_told_apart_get_no_stored_run(folders_of, is_dropped):
     with under_earlier_python():
-        fedgen.sweep(tiny(), **named_alike(earlier_loss(), lambda outputs, y: -outputs.log_softmax(1)[:, 0]))
-    assert len(fedgen.sweep(tiny(), **named_alike(equal_loss()), accept_code=True).runs) == 3
+        folders_of("model.loss", earlier_loss(), "cross_entropy")
+        stored = folders_of("model.loss", *([] if is_dropped else [earlier_loss()]), other_loss(), "cross_entropy")
+    assert len(folders_of("model.loss", equal_loss(), "cross_entropy", accept_code=True) - stored) == 1
+
+
+@pytest.mark.extra
+def test_a_swept_function_is_accepted_only_once(folders_of):
+    with under_earlier_python():
+        stored = folders_of("model.loss", earlier_loss(), "cross_entropy")
+    assert folders_of("model.loss", equal_loss(), "cross_entropy", accept_code=True) == stored
+    assert len(folders_of("model.loss", other_loss(), "cross_entropy") - stored) == 1
+
+
+@pytest.mark.extra
+def test_a_function_of_another_setting_is_not_taken_for_a_swept_one(folders_of):
+    earlier, equal = (
+        {"name": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))},
+        {"name": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, out_features=10))},
+    )
+    with under_earlier_python():
+        stored = folders_of("model.loss", earlier_loss(), "cross_entropy", model=earlier)
+    assert folders_of("model.loss", equal_loss(), "cross_entropy", model=equal, accept_code=True) == stored
+
+
+@pytest.mark.extra
+def test_another_module_of_the_same_class_gets_a_run_of_its_own(folders_of):
+    with under_earlier_python():
+        stored = folders_of("model.name", nn.Sequential(nn.Flatten(), nn.ReLU(), nn.Linear(64, 10)), "logistic")
+    other = nn.Sequential(nn.Flatten(), nn.Tanh(), nn.Linear(64, 10))
+    assert len(folders_of("model.name", other, "logistic") - stored) == 1
