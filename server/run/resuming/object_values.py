@@ -89,7 +89,7 @@ def find_changed_objects(
     )
     gone = [each for each in stored if each[1] not in {reference for _, reference in current}]
     for key, reference in (each for each in current if each not in stored):
-        earlier = next((old for old_key, old in gone if old_key == key and have_one_name(old, reference)), None)
+        earlier = next((old for old_key, old in gone if old_key == key and have_same_name(old, reference)), None)
         if earlier is None:
             continue
         gone.remove((key, earlier))
@@ -98,7 +98,7 @@ def find_changed_objects(
             yield ChangedObject(key, earlier, reference, names, python)
 
 
-def have_one_name(first: str, second: str) -> bool:
+def have_same_name(first: str, second: str) -> bool:
     """Return whether two references differ at most in the hashes with which they end."""
     return first.rpartition("-")[0] == second.rpartition("-")[0]
 

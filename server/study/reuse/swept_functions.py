@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import chain
 
 from fedgen.custom import objects
-from fedgen.server.run.resuming.object_values import ChangedObject, changed_values, have_one_name, other_python
+from fedgen.server.run.resuming.object_values import ChangedObject, changed_values, have_same_name, other_python
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.reuse.earlier_runs import begun_folders
 
@@ -34,7 +34,7 @@ def find_swept_functions(index: Index, settings: object, taken: Collection[str])
         for new_key, reference in sorted(new)
         if stored not in in_use
         and _is_same_setting(new_key, key)
-        and have_one_name(stored, reference)
+        and have_same_name(stored, reference)
         and not changed_values(reference, values.get(stored, {}))
     }
     occurrences = Counter(chain.from_iterable(key_by_pair))

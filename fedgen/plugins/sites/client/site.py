@@ -133,6 +133,9 @@ class Site:
         )
         return answer
 
+    def _tells_label_counts(self, samples: SiteSamples) -> bool:
+        return self.file.keys.allow.reveals_labels and samples.dataset.kind == "classes"
+
     def _describe_data(self, offer: Offer, experiment: Experiment) -> Answer:
         """Read the file through the outlet, and report that it matches the offer and how many samples it has."""
         allow = self.file.keys.allow
@@ -141,7 +144,7 @@ class Site:
             samples = self.samples_for(offer, experiment)
             counts = {"samples": len(samples.training), "tested": len(samples.test)}
             reply: dict[str, Any] = {**versions(), "torch": torch.__version__, **counts}
-            if allow.reveals_labels and samples.dataset.kind == "classes":
+            if self._tells_label_counts(samples):
                 reply[LABEL_COUNTS] = samples.label_counts
             return SiteOutput(Answer(reply), EXACT if LABEL_COUNTS in reply else ())
 
@@ -203,7 +206,7 @@ class Site:
         samples = self.samples_for(offer, experiment)
         entry = SentAnswer(MANIFEST, offer.digest, manifest.run)
         allow = self.file.keys.allow
-        tells_counts = allow.reveals_labels and samples.dataset.kind == "classes"
+        tells_counts = self._tells_label_counts(samples)
         label_counts = samples.label_counts if tells_counts else self.states.reported_label_counts(manifest, client)
         check_manifest(manifest, experiment.end_to_end_encrypted, client, label_counts)
         if manifest.keys:

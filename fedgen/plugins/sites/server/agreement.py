@@ -86,13 +86,13 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
 
 
 def own_samples(
-    experiment: Experiment, file: SitesFile, accepted: Offer | None = None, sha256_if_apart: str = ""
+    experiment: Experiment, file: SitesFile, accepted: Offer | None = None, stored_sha256: str = ""
 ) -> Dataset:
     """Load the server's test samples, which also define how sites read theirs, and its validation samples.
 
     A run that has begun keeps the kind of labels and the merged categories of the offer that its sites have `accepted`.
-    Validation samples get the scaling of the test samples. In a run that began before they did, their file was scaled
-    by its own statistics or not at all, and the recorded hash of its samples (`sha256_if_apart`) tells which.
+    Validation samples get the scaling of the test samples. A run with the fault `validation_at_sites` keeps its own,
+    which are scaled by their own statistics or not at all; the `stored_sha256` of its samples tells which.
     """
     began_merged = accepted is not None and has_merged_categories(accepted.preparation, accepted.columns)
     experiment = _with_default_scaling_of_sites(experiment)
@@ -113,15 +113,15 @@ def own_samples(
     if file.keys.validation is None:
         return test
 
-    # The test samples have decided whether to scale, so that a resumed run, whose settings say so, reads the same bits.
-    # The constants of start weights need no such decision.
+    # Scale this file only if the test file is scaled. A resumed run knows only that outcome, and must read equal bits.
+    # With "weights", both files get the constants of the start weights anyway.
     decision = {} if experiment.data.standardise == "weights" else {"standardise": test.is_standardised}
     validation = load("validation", file.keys.validation, **decision)
     if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
         raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
-    if not sha256_if_apart:
+    if not stored_sha256:
         validation = _scaled_like(validation, test)
-    elif _with_validation(test, validation).sha256 != sha256_if_apart:
+    elif _with_validation(test, validation).sha256 != stored_sha256:
         validation = load("validation", file.keys.validation, standardise=not test.is_standardised)
     return _with_validation(test, validation)
 

@@ -144,6 +144,17 @@ def test_an_earlier_run_resumes_if_only_one_of_its_files_was_scaled(train, monke
     assert fedgen.resume(folder, rounds=4).rounds == 4
 
 
+def test_a_stored_run_from_start_weights_keeps_the_validation_samples_that_they_scaled(train, tmp_path):
+    model = {"weights": str(train("first", data={"standardise": True}).folder), "weights_reading": 0}
+    file = write_tables(tmp_path, {"test": 30, "validation": 3})
+    asked = agreement.for_sites(experiment(model=model, data={"standardise": "weights"}), file)
+    test, validation = (
+        agreement._load_server_samples(asked, file, key, getattr(file.keys, key)) for key in ("test", "validation")
+    )
+    stored = agreement._with_validation(test, validation).sha256
+    assert agreement.own_samples(asked, file, stored_sha256=stored).sha256 == stored
+
+
 def test_a_site_that_tells_its_label_counts_takes_part_in_a_regression(train):
     assert train("telling", allow={"tell": ["label_counts"]}, **REGRESSION).metrics["r_squared"] > 0.9
 
