@@ -14,7 +14,7 @@ IS_PYTHON := -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/n
 PYTHON ?= $(shell for p in python3.14 python3; do $$p $(IS_PYTHON) && echo $$p && break; done)
 
 # Compiles on all cores, where pip would use one, and skips test suites and Ray's unused libraries.
-COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/(data|rllib|serve|train|tune))/'
+COMPILE := $(BIN)/python -W ignore::SyntaxWarning -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/(data|rllib|serve|train|tune))/'
 
 # Editors cannot follow the import hook of an editable installation, but they read NAME-stubs, which Python ignores.
 LINK_FOR_EDITORS := for packages in .venv/lib/python*/site-packages; do \
