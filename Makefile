@@ -135,22 +135,27 @@ releasetest: ## run what .ci/run leaves out, in about four hours on two cores, o
 	$(MAKE) -k extratest gputest MARKERS='not gpu' PASSED=.venv/passed-$(STATE_OF_CODE).txt
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
+# It compiles the packages, as the tests would take the SyntaxWarning of a first import for an error.
 NEWEST := 3.14
 define TEST_WITH
 	$(BIN)/uv venv -q --clear --seed --python '$(1)' .venv/$@
-	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev]'
+	$(BIN)/uv pip install -q --compile-bytecode --python .venv/$@ $(2) -e '.[dev]'
 	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3)
-	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev,hub]'
+	$(BIN)/uv pip install -q --compile-bytecode --python .venv/$@ $(2) -e '.[dev,hub,notebook,quantisation,timm,track]'
 	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3) \
-	  -m 'transformers and not (cluster or container or gpu or install or slurm)' --short
+	  -m '(notebook or track or transformers) and not (cluster or container or gpu or install or slurm)' --short
 endef
 
-# Older versions of Ray do not wait for the processes that they end.
-oldesttest: setup ## run the quick tests and those of the extra hub with the lowest versions that pyproject.toml allows
-	$(call TEST_WITH,3.14,lowest-direct,-W ignore:subprocess:ResourceWarning)
+# Pins each lower bound, so that the installation fails where a resolver would choose a later version.
+.venv/oldest.txt: pyproject.toml | $(STAMP)
+	grep -oE '"[A-Za-z0-9._-]+>=[^",]+' $< | sed 's/"//; s/>=/==/' | sort -u > $@
 
-newesttest: setup ## run the quick tests and those of the extra hub with the newest versions, and the Python that NEWEST names
-	$(call TEST_WITH,$(NEWEST),highest)
+# Older versions of Ray neither wait for the processes that they end nor close their files.
+oldesttest: setup .venv/oldest.txt ## run the quick tests and those of the extras with the lowest versions that pyproject.toml allows
+	$(call TEST_WITH,3.14,-c .venv/oldest.txt,-W ignore::ResourceWarning)
+
+newesttest: setup ## run the quick tests and those of the extras with the newest versions, and the Python that NEWEST names
+	$(call TEST_WITH,$(NEWEST))
 
 tiers: setup ## move cases between make test and make extratest, by the times of at least two runs
 	$(BIN)/python -m pytest -q --update-tiers=$(COST_LOG)

@@ -5,8 +5,6 @@ python -m benchmarks.auto_rule [--tiny] [SEED ...]
 FEDGEN_DATA_DIR must hold usps/. Finished runs stay in runs/auto-rule and are reused.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from statistics import mean

@@ -7,8 +7,6 @@ admission and logs, and its attackers train too. ByzFL is left out if it is not 
 FEDGEN_DATA_DIR=FOLDER python -m benchmarks.byzantine_round [--tiny]
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

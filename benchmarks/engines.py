@@ -11,8 +11,6 @@ messages in memory, which is faster. The compiled JAX loop is a limit, and no pe
 other systems, benchmarks/.peers, with fedgen's versions of torch, flwr and Ray.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess
@@ -52,7 +50,7 @@ DEPENDENCIES = [
     "dp-accounting>=0.4,<0.6", "prv-accountant>=0.2,<0.3", "jax==0.10.2", "dm-haiku", "optax", "msgpack", "requests",
 ]  # fmt: skip
 PEERS_OWN = [
-    "pfl==0.6.0", "fedlab==1.3.0", "byzfl==0.0.11", "byzpy==0.1.4", "fedjax==0.0.17", "torchvision==0.28.0",
+    "pfl==0.6.0", "fedlab==1.3.0", "byzfl==0.0.11", "byzpy==0.1.4", "fedjax==0.0.17", "torchvision==0.29.2",
 ]  # fmt: skip
 
 ENGINES = ("stacked", "sequential", "vmap", *(() if missing() else ("native",)))
@@ -184,7 +182,8 @@ def setup(folder: Path) -> None:
     (folder / ".gitignore").write_text("*\n")
     torch_version = version("torch").partition("+")[0]
     flower = [f"{name}=={version(name)}" for name in ("flwr", "ray")]
-    for words in ([f"torch=={torch_version}"], DEPENDENCIES, ["--no-deps", *PEERS_OWN], flower):
+    peers_alone = ["--no-deps", "--ignore-requires-python", *PEERS_OWN]  # pfl declares Python 3.12 at most
+    for words in ([f"torch=={torch_version}"], DEPENDENCIES, peers_alone, flower):
         subprocess.run([folder / "bin" / "python", "-m", "pip", "install", "--quiet", *words], check=True)
 
 

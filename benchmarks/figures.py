@@ -3,8 +3,6 @@
 python -m benchmarks.figures
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from benchmarks.gossip.curves import save

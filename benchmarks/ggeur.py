@@ -9,8 +9,6 @@ helpers/ggeur_heads.py. "reimplemented": the best round on the test set with the
 implementation (helpers/published_ggeur.py).
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from statistics import mean

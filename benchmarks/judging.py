@@ -6,8 +6,6 @@ Two clients train tiny networks for one step on 150 images of three classes, so 
 the search for copies, and the report.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from time import process_time

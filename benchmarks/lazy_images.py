@@ -6,8 +6,6 @@ A torch Dataset makes 50,000 training and 5,000 test images of 224 x 224 on dema
 one epoch, with standardisation, crop and flip; a tenth of the training set is for validation.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 import tempfile

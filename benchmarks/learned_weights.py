@@ -5,8 +5,6 @@ python -m benchmarks.learned_weights [--tiny] [SEED ...] [transformer] [cnn] [co
 FEDGEN_DATA_DIR must hold usps/. Finished runs stay in runs/learned-weights and are reused.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

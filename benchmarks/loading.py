@@ -6,8 +6,6 @@ Twenty clients have 128 samples each, and train in one process. Times are wall-c
 The second table needs torchvision.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import warnings

@@ -7,8 +7,6 @@ The time is CPU time for the choice of the cohort, training, aggregation and ser
 without evaluation and checkpoints. The loop has each client's samples as tensors, and draws its batches from them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

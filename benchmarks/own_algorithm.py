@@ -7,8 +7,6 @@ process with one thread, without evaluation and checkpoints. The plain loop has 
 the model for it. The tuned loop indexes tensors, and keeps a module for each client.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ Both use the same data sets, collate function, module and loss. Their rounds alt
 without evaluation and checkpoints. The plain loop has a DataLoader for each client, and one module for all of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable, Sequence

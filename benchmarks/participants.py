@@ -7,8 +7,6 @@ secure (sums of which the server sees no part, beside plain ones), crowd (100 pa
 million weights: seconds and memory).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -8,8 +8,6 @@ sorted loop forms its batches from samples of similar length, and so takes other
 it runs on processors other than AMD's with AVX-512.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import gzip

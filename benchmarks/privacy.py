@@ -6,8 +6,6 @@ A sum is computed in this process, without a network, and nobody leaves. PYTHON 
 with dp-accounting, which requires attrs < 24.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

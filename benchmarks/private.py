@@ -7,8 +7,6 @@ that of every client with all its samples, at delta 1e-5. pfl-research gets the 
 multiplier; its cohorts have a fixed size. --tiny runs few clients of the data set digits, without pfl-research.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -6,8 +6,6 @@ Parts: suite_iid, suite_dirichlet, flag, flag_causes.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar and are reused.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -10,8 +10,6 @@ byzpy has no such attack. Passes: number of times that a rule reads the rows, 4 
 the other libraries is that of `python -m benchmarks.engines --setup`, with byzpy.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Collection, Iterator

@@ -6,8 +6,6 @@ Parts: rounds, clients, cohort, peers, runs, table, long. Every command runs in 
 the most that it occupied. Samples are drawn from digits, or from normal distributions.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

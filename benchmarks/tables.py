@@ -6,8 +6,6 @@ FEDGEN_DATA_DIR names the folder with adult/adult.csv.gz. Every line is three sh
 rows are a fifth. Quality is that of SDMetrics, the AUC that of gradient boosting on real test rows.
 """
 
-from __future__ import annotations
-
 import csv
 import gzip
 import os

@@ -8,8 +8,6 @@ the parts in which equally many rows lie; the copula and CTGAN, which have no ep
 environment with mbi, copulas, ctgan and statsmodels; --tiny runs fedgen alone on the two smallest tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

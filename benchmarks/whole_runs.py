@@ -8,8 +8,6 @@ starts. fedgen's fixed costs are its time before the first round and after the l
 They include FedSyn's feature network, which the first evaluation trains for all.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

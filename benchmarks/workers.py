@@ -5,8 +5,6 @@ python -m benchmarks.workers [--tiny] [--rounds N] [--turns N] [EXAMPLE ...]
 The time is that of all rounds, without what is read before and drawn after them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

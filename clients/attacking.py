@@ -1,7 +1,5 @@
 """Calls the experiment's attack on updates, and checks what it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls the method for the clients of a block, so that a client that raises an exception fails alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -22,7 +20,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.poisoning_check import poison_mixes_clients
-from fedgen.machine.device import HOST, gpu_errors, on_host
+from fedgen.machine.device import HOST, download, gpu_errors, on_host
 from fedgen.machine_faults import check_machine
 from fedgen.parameters import Tensors
 from fedgen.privacy.release import apply_to_sent, private_parts
@@ -38,7 +36,7 @@ def train_survivors(
 
     Returns:
         The update and the block of the surviving clients, {failed client: reason}, and the number of DP-SGD steps that
-        a client has taken. Those of a discarded attempt do not count.
+        a client has taken. Those of a discarded attempt do not count. The update's metrics may still be on a GPU.
     """
     earlier_steps = federation.dp_sgd_steps_so_far
     try:
@@ -55,6 +53,14 @@ def train_survivors(
         raise_if_bug()  # in tests, a bug of fedgen's own is not taken for a client's failure
         raise_if_debugging(error)  # a debugger should stop at the first exception
     return _train_one_by_one(federation, broadcast, block)
+
+
+def read_results[Results](federation: Federation, results: Results) -> Results:
+    """Move the small results of local training to the host. The wait for a GPU counts as training time."""
+    if federation.learner.device == HOST:
+        return results
+    with federation.readers.training(), gpu_errors():
+        return download(results)
 
 
 def _train_one_by_one(
@@ -87,7 +93,7 @@ def _train_one_by_one(
 
 
 def _compute_update(federation: Federation, broadcast: Broadcast, block: Block) -> Update:
-    """Return the clients' update after any privacy mechanism, with its weights and metrics on the host."""
+    """Return the clients' update after any privacy mechanism, with its weights on the host."""
     with federation.readers.training():
         update = _call_method(federation, broadcast, block)
     weights = on_host(update.weights)
@@ -95,12 +101,7 @@ def _compute_update(federation: Federation, broadcast: Broadcast, block: Block) 
         block.clients, weights, broadcast.reply_layout, block.round, broadcast.everyone, broadcast.reduce
     )
     rows = to_private_form(update.rows, private_parts(broadcast, federation.run_info, federation.method.layout))
-    update = replace(update, rows=apply_to_sent(federation.privacy_mechanism, rows, mechanism_context))
-    if block.start.device == HOST:
-        return update
-    with federation.readers.training():  # this copy waits for the GPU, which counts as training time
-        metrics = {name: on_host(value) for name, value in update.metrics.items()}
-    return replace(update, weights=weights, metrics=metrics)
+    return replace(update, rows=apply_to_sent(federation.privacy_mechanism, rows, mechanism_context), weights=weights)
 
 
 def _call_method(federation: Federation, broadcast: Broadcast, block: Block) -> Update:

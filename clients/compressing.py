@@ -3,8 +3,6 @@
 Byzantine clients choose what they encode, but their messages pass through the same channel.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 

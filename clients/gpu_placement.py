@@ -3,8 +3,6 @@
 These are models, states and memories. Client numbers, weights and observations of messages stay on the host.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 
@@ -19,7 +17,7 @@ from fedgen.clients.gossip.merge_records import BlockInboxes, MergeInputs
 from fedgen.clients.gossip.training import Messages
 from fedgen.clients.remote_tensors import Remote
 from fedgen.contracts import Broadcast
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, to_without_waiting
 
 ON_DEVICE: dict[type, tuple[str, ...]] = {
     Broadcast: ("start", "tensors"),
@@ -55,7 +53,7 @@ def upload[Record](record: Record, device: torch.device) -> Record:
         if leaf.device == device or isinstance(leaf, Remote):
             return leaf
         if leaf not in _COPIES:
-            _COPIES[leaf] = leaf.to(device)
+            _COPIES[leaf] = to_without_waiting(leaf, device)
         return _COPIES[leaf]
 
     return record if device == HOST else with_leaves(record, (Tensor, *ON_DEVICE), move_leaf)

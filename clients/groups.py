@@ -4,8 +4,6 @@ The sums of the blocks are the leaves of one `TreeSum`. A worker adds the blocks
 adds its plans; then each stripe of columns is completed on one node. The tasks are pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -31,7 +29,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.machine.device import HOST, on_host
 from fedgen.privacy.fixed_point import off_grid
-from fedgen.rows import SLICE, columns_of
+from fedgen.rows import GPU_WIDE, SLICE, columns_of
 
 
 def leaf_of_sum(inputs: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
@@ -59,7 +57,7 @@ class StripeSums:
         honest = None if len(total) == 1 else total[1] if total.is_floating_point() else off_grid(total[1])
         if weight is None:
             return cls(wide(total[0]), honest)
-        parts = total[0].split(SLICE)  # whose float64 copies stay in the cache
+        parts = total[0].split(SLICE if total.device == HOST else GPU_WIDE)  # whose float64 copies stay small
         return cls(torch.cat([(wide(part) / weight).float() for part in parts]), honest)
 
     @classmethod

@@ -4,8 +4,6 @@ A `DataLoader` pickles results in a thread, where an error loses the result and 
 all pickling happens here, and errors are sent as results.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os

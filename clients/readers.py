@@ -9,8 +9,6 @@ process. With both `fit` and `compute_loss`, a batch's seed comes from torch's C
 that too, as dropout does, samples with random transforms cannot be read ahead.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator

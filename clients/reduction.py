@@ -4,8 +4,6 @@ If the aggregate is a weighted sum, each block adds its updates and returns only
 tree. Otherwise the block keeps the single updates. A block has n clients, and an update, or row, d values.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,9 +16,10 @@ from torch import Tensor
 from fedgen.aggregation.admission import Admission, admit
 from fedgen.contracts import Broadcast
 from fedgen.federation.components import Components
+from fedgen.machine.device import to_device_of
 from fedgen.privacy.fixed_point import on_grid
 from fedgen.privacy.release import PrivacyMechanism
-from fedgen.rows import AddedRows, LocalRows
+from fedgen.rows import AddedRows, LocalRows, select_where
 
 FLOAT32_COLUMNS = 1 << 20
 """The size of an update from which sums are in float32."""
@@ -105,7 +104,7 @@ class Sum(Reduction, ABC):
         honest = ~is_byzantine(clients)
         if honest.all():
             return None
-        honest_updates = rows.data[honest.to(rows.data.device)]
+        honest_updates = select_where(rows.data, honest)
         honest_weights = weights[honest]
         return self.add(self.rows_of(honest_updates, honest_weights, rows.slice), honest_weights)
 
@@ -150,7 +149,7 @@ class Float32Sum(Sum):
         factors = self._factors(weights)
         if len(updates) == 1:
             return updates[0] * float(factors)
-        return factors.to(updates) @ updates
+        return to_device_of(factors, updates).to(updates) @ updates
 
 
 @dataclass(frozen=True, kw_only=True)

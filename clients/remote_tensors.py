@@ -5,8 +5,6 @@ handles, and the worker gets an ordinary tensor. Any computation on it in the co
 code which knows nothing of workers, such as a custom method, stays correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """A `DataLoader` whose batches are requests, which may be added while it runs."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tasks that apply a function to some peers' rows on the node that holds them, so that the rows do not travel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import Tensor

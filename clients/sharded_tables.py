@@ -3,8 +3,6 @@
 The functions here also take ordinary tensors. On a `Sharded` table they move no values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Updates that clients compute on an earlier version of the model, and that an asynchronous server applies later."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

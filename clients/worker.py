@@ -1,12 +1,11 @@
 """The worker, which builds the federation from the experiment and runs tasks on it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import cast
 
 import numpy as np
@@ -105,7 +104,7 @@ class Worker:
             add_readers(self.federation, setup.spare_cores, lambda: project)
             self.federation.learner.trainer.stack.most = setup.stack.most
             if not setup.stack.has_graphs:
-                self.federation.learner.trainer.release_graphs()
+                self.federation.learner.trainer.graphs.release()
             return WorkerStartup(os.getpid(), introduction=introduction(self.federation), notes=notes)
         except (Exception, SystemExit) as error:
             raise_if_bug()
@@ -122,7 +121,9 @@ class Worker:
                     return task(cast(Federation, None), shared, item)
                 shared, item = resolve_remote((shared, item), self.federation)
                 if self.federation.experiment.training.on_gpu:
-                    shared, item = place_inputs(shared, item, self.federation.learner.device)
+                    learner = self.federation.learner
+                    place = partial(place_inputs, shared, item, learner.device)
+                    shared, item = learner.trainer.graphs.release_if_needed(place)
             return compute_task(task, self.federation, shared, item)
         except Exception as error:
             keep_trace(error)
@@ -138,6 +139,8 @@ def compute_task[Shared, Item, Result](
         with gpu_errors(), stop_on_quit(StopRequested), federation.readers.serving():
             return task(federation, shared, item)
 
+    if federation.experiment.training.on_gpu:
+        return deterministic_if_possible(partial(federation.learner.trainer.graphs.release_if_needed, work))
     return deterministic_if_possible(work)
 
 

@@ -17,22 +17,24 @@ Three further steps fill in settings: `Experiment` resolves the cohort once the 
 asks the Hugging Face Hub before the stage "start", and `for_sites` adapts an experiment to the sites that have joined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
-from inspect import signature
 from pkgutil import resolve_name
 from typing import Any, Literal
+
+from fedgen.basics.annotations import signature_of
 
 Stage = Literal["settings", "start", "data", "trial", "model", "method"]
 
 
 # fmt: off
 DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
+    ("settings", "model.name; federation.evaluate_every", "settings.choice:with_gan_model"),
+    ("settings", "training.method.shared", "settings.choice:with_shared_directions"),
     ("settings", "training.optimizer, auto_optimizer", "settings.choice:with_method_optimizer"),
     ("settings", "training.auto_schedule", "settings.choice:with_default_schedule"),
     ("settings", "data.dataset.kind", "settings.data_defaults:with_binary_classes"),
+    ("settings", "data.partition", "settings.data_defaults:with_unused_partition"),
     ("settings", "data.clients, partition", "settings.data_defaults:with_client_defaults"),
     ("settings", "model.loss, metrics; data.partition", "settings.data_defaults:with_record_defaults"),
     ("settings", "model.metrics; data.partition", "settings.data_defaults:with_numeric_targets"),
@@ -54,6 +56,7 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("data", "data.split_seed", "federation.defaults.resolve_auto:resolve_split_seed"),
 
     ("trial", "model.trained.units", "federation.defaults.shift_units:with_shift_units"),
+    ("trial", "model.output", "federation.defaults.gan_output:with_gan_output"),
 
     ("model", "data.standardise, standardise_targets", "federation.defaults.resolve_auto:with_standardising"),
     ("model", "training.optimizer, schedule", "federation.defaults.regression_rate:with_regression_rate"),
@@ -64,7 +67,7 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
               "federation.cohort, evaluate_every; runtime.data_dir",
      "federation.defaults.resolve_auto:resolve_remaining"),
 
-    ("method", "training.method, optimizer", "federation.defaults.resolve_auto:resolve_method_parameters"),
+    ("method", "training.method, wrappers, optimizer", "federation.defaults.resolve_auto:resolve_method_parameters"),
     ("method", "aggregation.f", "federation.defaults.byzantine_bound:with_byzantine_bound"),
 )
 """The stage, the keys, and the function below `fedgen`."""
@@ -86,4 +89,6 @@ def _functions_of(stage: Stage) -> list[tuple[Callable[..., Any], list[str]]]:
 
 
 def _required_parameters(function: Callable[..., Any]) -> list[str]:
-    return [name for name, parameter in signature(function).parameters.items() if parameter.default is parameter.empty]
+    return [
+        name for name, parameter in signature_of(function).parameters.items() if parameter.default is parameter.empty
+    ]

@@ -1,13 +1,11 @@
-"""Samples that become float32 only when they are indexed: images kept as bytes, and data that stay on disk.
+"""Samples that are computed only when they are indexed: images kept as bytes, unpadded tokens, and data on disk.
 
 Any other operation computes all rows, so code that handles a whole data set uses `subset` and `chunks`.
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,6 +21,7 @@ from torch.utils._pytree import tree_map_only
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.arrays import Array
 from fedgen.basics.debugging import is_debugging
+from fedgen.basics.ragged_rows import RaggedRows
 from fedgen.basics.sample_loading import SampleRequest, current_readers
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
@@ -30,6 +29,9 @@ from fedgen.machine.device import HOST, constant, on_host, to_without_waiting
 
 SMALL_BYTES = 32 << 20
 """Samples of up to this size as float32 are converted once and kept as an ordinary tensor."""
+
+PADDED_BYTES, MOST_PADDING = 8 << 20, 8
+"""Rows of tokens are stored with their padding up to this size, or if that takes at most so many times the memory."""
 
 CHUNK_NUMBERS = 1 << 20
 """The count of numbers that a pass over a data set converts at a time."""
@@ -85,7 +87,7 @@ class LazyRows:
     number PADDING - 1 - j stands for row j of `extra`, which is on `device` and needs no conversion.
     """
 
-    source: Tensor | SampleReader
+    source: Tensor | RaggedRows | SampleReader
     numbers: Tensor
     scalings: tuple[Scaling, ...] = ()
     device: torch.device = HOST
@@ -100,7 +102,7 @@ class LazyRows:
 
     def decoded(self, numbers: Tensor, fetched: Array | Tensor | None = None) -> Tensor:
         """Return these rows of the source as the model sees them, in new memory."""
-        if isinstance(self.source, Tensor):
+        if not isinstance(self.source, SampleReader):
             x = self.source.index_select(0, numbers.clamp_min(0))
         else:
             if fetched is None:
@@ -139,7 +141,7 @@ class LazySamples(Tensor):
 
     def __new__(cls, rows: LazyRows) -> LazySamples:
         source = rows.source
-        shape = source.shape[1:] if isinstance(source, Tensor) else source.shape
+        shape = source.shape if isinstance(source, SampleReader) else source.shape[1:]
         dtype = torch.int64 if source.dtype in (torch.int64, np.int64) else torch.float32
         dtype = torch.uint8 if rows.byte_form == "bytes" and source.dtype in (torch.uint8, np.uint8) else dtype
         made: LazySamples = Tensor._make_wrapper_subclass(cls, (len(rows.numbers), *shape), dtype=dtype)
@@ -171,7 +173,13 @@ class LazySamples(Tensor):
 
     def __getitem__(self, key: Any) -> Tensor:
         first, *rest = key if isinstance(key, tuple) and key else (key,)
-        if first is None or first is ... or not all(isinstance(each, int | slice | None) for each in rest):
+        is_wide_mask = isinstance(first, Tensor) and first.dtype == torch.bool and first.dim() > 1
+        if (
+            first is None
+            or first is ...
+            or is_wide_mask
+            or not all(isinstance(each, int | slice | None) for each in rest)
+        ):
             return self[:][key]
         if isinstance(first, Tensor):
             first = first.to(self.rows.numbers.device)
@@ -234,6 +242,43 @@ def samples_of(
     return x[:] if x.nbytes <= SMALL_BYTES and not is_random(x) else x
 
 
+def padded_tokens(channels: Sequence[Sequence[Any]], padding: Sequence[int], width: int) -> Tensor:
+    """Pad channels[c][s] of tokens on the right, to int64[s, c, t], or to int64[s, t] for one channel.
+
+    If most of that would be padding, it is added only to the rows that are indexed.
+
+    >>> padded_tokens([[[5, 6], [7]]], [0], 3).tolist()
+    [[5, 6, 0], [7, 0, 0]]
+    """
+    source = RaggedRows.of(channels, padding, width)
+    x = LazySamples(LazyRows(source, torch.arange(len(source))))
+    return x if x.nbytes > max(PADDED_BYTES, MOST_PADDING * source.nbytes) else x[:]
+
+
+def is_ragged(x: Tensor) -> bool:
+    """Return whether these are tokens that are stored without their padding."""
+    return isinstance(x, LazySamples) and isinstance(x.rows.source, RaggedRows)
+
+
+def map_tokens(function: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
+    """Apply a function that treats each token by itself."""
+    if isinstance(x, LazySamples) and isinstance(x.rows.source, RaggedRows):
+        return LazySamples(replace(x.rows, source=x.rows.source.mapped(function)))
+    return function(x)
+
+
+def map_chunks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
+    """Apply a function to a few samples of each tensor [s, ...] at a time, and join its results."""
+    parts = chunk_slices(tensors[0]) or [slice(0)]
+    return torch.cat([function(*(each[part] for each in tensors)) for part in parts])
+
+
+def token_range(*tensors: Tensor) -> tuple[int, int]:
+    """Return the lowest and the highest integer of all samples."""
+    ends = [int(end) for x in tensors for chunk in chunks(x) for end in chunk.aminmax()]
+    return min(ends), max(ends)
+
+
 def reader_of(x: Tensor) -> SampleReader | None:
     """Return the reader of samples that are not in memory."""
     return x.rows.source if isinstance(x, LazySamples) and isinstance(x.rows.source, SampleReader) else None
@@ -283,6 +328,8 @@ def on_device(x: Tensor, device: torch.device) -> Tensor:
         if 2 * len(numbers) < len(source):  # a validation set need not bring the training set along
             source, numbers = source[numbers], torch.where(numbers == PADDING, PADDING, torch.arange(len(numbers)))
         source, numbers = source.to(device), numbers.to(device)
+    elif isinstance(source, RaggedRows):
+        source, numbers = source.to(device), numbers.to(device)
     scalings = tuple(each.on(device) for each in x.rows.scalings)
     return LazySamples(LazyRows(source, numbers, scalings, device, byte_form=x.rows.byte_form))
 
@@ -290,7 +337,7 @@ def on_device(x: Tensor, device: torch.device) -> Tensor:
 def stored_bytes(tensors: Iterable[Tensor]) -> int:
     """Return the memory that the tensors hold. A shared source counts once."""
     sources = [x.rows.source if isinstance(x, LazySamples) else x for x in tensors]
-    return sum({id(source): source.nbytes for source in sources if isinstance(source, Tensor)}.values())
+    return sum({id(source): source.nbytes for source in sources if not isinstance(source, SampleReader)}.values())
 
 
 def chunk_slices(x: Tensor, numbers: int = CHUNK_NUMBERS) -> list[slice]:

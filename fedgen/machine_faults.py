@@ -1,7 +1,5 @@
 """Distinguishes the errors of a machine, such as a missing package or file, from those of a client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from fedgen.custom.tracebacks import format_exception

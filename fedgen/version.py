@@ -1,6 +1,6 @@
 """The version of fedgen."""
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 PROTOCOLS = {
     "0.1": 2,
@@ -14,6 +14,7 @@ PROTOCOLS = {
     "0.9": 10,
     "0.10": 11,
     "0.11": 12,
+    "0.12": 13,
 }
 """Major and minor version -> the protocol between a server and its sites; a new protocol needs a new version.
 

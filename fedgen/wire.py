@@ -1,7 +1,5 @@
 """The binary format of the messages that participants exchange."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from math import prod

@@ -1,7 +1,5 @@
 """The part of `--check` that concerns a cluster: what travels, and what each node lacks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chooses the best round, and the end of a run, by metrics with a declared direction, never by test samples."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any

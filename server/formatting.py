@@ -1,7 +1,5 @@
 """Formats numbers and names for people: units, metric names, printable text."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The better direction of each metric, which losses and metrics declare as `lower_is_better`."""
 
-from __future__ import annotations
-
 from fedgen.clients.evaluate import personalises_models
 from fedgen.evaluation.measure import declared_traits as declared_by
 from fedgen.evaluation.metric_names import MetricName, Statistic

@@ -3,8 +3,6 @@
 A head requires a token, unless RAY_AUTH_MODE says otherwise.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the tests share: hypothesis' settings, the data directory, a tiny experiment, parts that live for one test."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import json

@@ -7,8 +7,6 @@ filter's `compare_classes`. FEDGEN_DATA_DIR must hold mnist/mnist.npz and cifar1
 Finished runs are listed in runs/backdoors, and are reused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import product
 from statistics import mean

@@ -1,7 +1,5 @@
 """The data, models and runs of the backdoor benchmarks."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -8,8 +8,6 @@ The generators and their figures are kept in runs/cifar; empty it when the code 
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 """
 
-from __future__ import annotations
-
 from benchmarks.cifar.gans import fedsyn, fedsyn_hour
 from benchmarks.cifar.membership import membership
 from benchmarks.cifar.methods import gossip

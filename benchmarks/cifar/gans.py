@@ -1,7 +1,5 @@
 """FedSyn with the networks gaussian_residual on CIFAR-10, beside the Gaussian baseline and the real images."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Membership inference on FedSyn's CIFAR-10 generator, by an attacker who runs the same program on other images."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache, partial
 from math import nan

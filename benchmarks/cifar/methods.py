@@ -1,7 +1,5 @@
 """Variance correction on CIFAR-10, beside its baselines."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

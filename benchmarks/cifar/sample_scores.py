@@ -1,7 +1,5 @@
 """Scores synthetic CIFAR-10 images by the test accuracy of a small CNN and of a ResNet-8 that are trained on them."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

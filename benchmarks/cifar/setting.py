@@ -1,7 +1,5 @@
 """The images and the runs of the CIFAR-10 benchmarks."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

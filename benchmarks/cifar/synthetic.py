@@ -1,7 +1,5 @@
 """Training with a FedSyn generator's samples on CIFAR-10, beside FedAvg, FedProx and SCAFFOLD."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -4,8 +4,6 @@ Finished runs are kept in runs/efficiency, so that an interrupted benchmark cont
 there.
 """
 
-from __future__ import annotations
-
 from benchmarks.efficiency.compression import compression
 from benchmarks.efficiency.fedbuff import fedbuff
 from benchmarks.helpers.harness import run_benchmark

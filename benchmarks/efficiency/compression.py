@@ -1,7 +1,5 @@
 """Accuracy against bytes, for the compressors, DiLoCo and one-byte SPSA."""
 
-from __future__ import annotations
-
 from functools import partial
 from statistics import mean
 from typing import Any

@@ -1,7 +1,5 @@
 """FedBuff beside FedAvgM, for clients with long-tailed speeds."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs that are evaluated and ended when the benchmark says so, and the search that tunes every method."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager

@@ -9,8 +9,6 @@ TSTR: a classifier is trained on samples and tested on real test images; its see
 standard deviation over the seeds. Everything was chosen on images of the training set that no participant held.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from benchmarks.fedsyn.byzantine import byzantine

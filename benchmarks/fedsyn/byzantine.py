@@ -1,7 +1,5 @@
 """What two Byzantine participants of ten cost the server's generator, by attack and rule."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import nan
 from typing import Any

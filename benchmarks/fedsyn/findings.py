@@ -1,7 +1,5 @@
 """The numbers of a run, kept in a folder if there is one, so that a benchmark that was stopped resumes."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """TSTR of the examples on MNIST and on digits, beside one Gaussian per class and the real images."""
 
-from __future__ import annotations
-
 import tomllib
 from itertools import product
 from math import isnan, nan

@@ -1,7 +1,5 @@
 """The common settings of all parts, and data sets cut for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

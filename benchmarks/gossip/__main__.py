@@ -11,8 +11,6 @@ with momentum .9 and weight decay 5e-4, batch 16, keep .5, evaluated every round
 is the first round in which the mean accuracy over the honest peers is 80 or 90 %, median of the seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from benchmarks.gossip import label_skew, rounds

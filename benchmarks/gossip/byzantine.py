@@ -1,7 +1,5 @@
 """Byzantine peers."""
 
-from __future__ import annotations
-
 import sys
 from statistics import median
 from typing import Any

@@ -1,7 +1,5 @@
 """A CNN on a ring under label skew: methods with equal numbers of gradient steps, and what they send."""
 
-from __future__ import annotations
-
 from benchmarks.cifar.setting import subset
 from benchmarks.gossip.label_skew import METHODS, RING, SERVER, tuned_runs, with_mean_model
 from benchmarks.gossip.setting import Tables

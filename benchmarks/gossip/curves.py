@@ -1,7 +1,5 @@
 """The figures of the docs: a CNN on MNIST with plain and corrected gossip and in a star; variances of the example."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from dataclasses import dataclass, replace

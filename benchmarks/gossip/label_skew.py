@@ -1,7 +1,5 @@
 """Gossip with two shards of the sorted samples per peer: exact diffusion against plain gossip and a server."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Rounds, or ticks, to an accuracy: by graph, with Delta-Sum and in virtual time."""
 
-from __future__ import annotations
-
 from statistics import median
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Server optimisers in synchronous gossip, on a ring and on a complete graph."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from benchmarks.gossip.label_skew import home, peers_accuracy

@@ -1,7 +1,5 @@
 """The common settings of all parts: digits over 64 peers, one batch per round; and the numbers of a run."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A persistent attack that passes robust rules, and whose bias the correction of exact diffusion adds up."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

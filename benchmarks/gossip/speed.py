@@ -1,7 +1,5 @@
 """The CPU time of a round under robust rules. It uses only the public API, so it also measures earlier versions."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

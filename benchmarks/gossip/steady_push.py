@@ -1,7 +1,5 @@
 """An attack written against exact diffusion, whose correction adds up any bias that stays the same in all rounds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

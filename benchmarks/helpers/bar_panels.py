@@ -1,7 +1,5 @@
 """Draws small panels of horizontal bars side by side."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Several participants in one process, each with a connection and a key. The arguments are their files."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from functools import partial

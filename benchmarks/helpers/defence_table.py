@@ -1,7 +1,5 @@
 """Tables of defences under attacks, with a learning rate for each row, and two baselines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isclose

@@ -5,8 +5,6 @@ Banking77: ten clients, 384 features, 15 rounds of three epochs, batch 64. Both:
 round, minimum_count = 1; other settings have their defaults unless a row names them.
 """
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path

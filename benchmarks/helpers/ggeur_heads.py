@@ -13,8 +13,6 @@ Then the test set is evaluated with seeds 0, 1, 2 and the settings of step 2, in
 partition, split and draws; each seed splits the 2,533 Office images again into training and test samples.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Shared by all benchmarks: a header with machine, versions and date; tables for the docs; measurements on one core."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Keeps the runs of long benchmarks in runs/, so that an interrupted benchmark continues where it stopped."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures a long run that is stopped and resumed, with a process for each job as under a batch scheduler."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

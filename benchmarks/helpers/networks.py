@@ -4,8 +4,6 @@ Sources of the shapes: Y. LeCun et al., Gradient-based learning applied to docum
 arXiv 1512.03385, with the GroupNorm of K. Hsieh et al., arXiv 1910.00189; S. Caldas et al., LEAF, arXiv 1812.01097.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path

@@ -3,8 +3,6 @@
 Like fedgen, they evaluate on the validation and the test set, keep the best model, and save every tenth round.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

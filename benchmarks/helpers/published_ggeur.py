@@ -11,8 +11,6 @@ The global model is the unweighted mean of the clients' models and is only evalu
 reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from types import SimpleNamespace

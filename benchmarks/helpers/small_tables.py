@@ -1,7 +1,5 @@
 """Tables as people have them: five that are made up, of 300 to 10,000 rows, Adult, and two from Python packages."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

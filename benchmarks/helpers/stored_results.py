@@ -3,8 +3,6 @@
 A file has its source, a description and one Markdown table, as a benchmark prints them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A real SuperLink with participants in processes of their own, on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 Every network is built from the same seed, so that fedgen and the plain loops start from the same weights.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

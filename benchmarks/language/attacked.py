@@ -1,7 +1,5 @@
 """A prompted transformer learns SST-2 by SPSA under attack, with each client's own directions and with shared ones."""
 
-from __future__ import annotations
-
 import gzip
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The DPO recipe of examples/federated_lora.py on one process, on Ray, and on nodes without the project's files."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Four clients fine-tune the model with gradients or with one-byte SPSA: the test loss against bytes and CPU time."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Federated rounds of LoRA beside a plain loop with transformers and peft, each in a process of its own."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """One client beside a plain transformers and peft loop, each in a process of its own."""
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

@@ -1,7 +1,5 @@
 """SPSA on adapters in bfloat16 against SPSA on whole matrices in float32, with equal forward passes and tuning."""
 
-from __future__ import annotations
-
 import csv
 import random
 import sys

@@ -1,7 +1,5 @@
 """What DP-SGD costs a pretrained classifier of texts, in accuracy and time."""
 
-from __future__ import annotations
-
 import csv
 import sys
 import tempfile

@@ -4,8 +4,6 @@ As in examples/spsa-prompt.toml, only the scores of the two label words are trai
 are computed once, and every run trains a linear layer on them that equals fedgen's calibrated head.
 """
 
-from __future__ import annotations
-
 import gzip
 import sys
 import tempfile

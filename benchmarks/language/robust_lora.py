@@ -1,7 +1,5 @@
 """Robust rules protect LoRA on a pretrained text classifier, with non-IID clients of which a fifth attack."""
 
-from __future__ import annotations
-
 import csv
 import tempfile
 from functools import partial

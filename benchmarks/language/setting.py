@@ -1,7 +1,5 @@
 """The model, the adapter and the data that all parts share."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A tagger and a causal model learn from the records of their tokenizers, beside a plain FedAvg loop with peft."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile
@@ -103,8 +101,9 @@ def _with_peft(
     peft: Any = import_module("peft")
     transformers.set_seed(seed)
     task = "TOKEN_CLS" if is_tagger else "CAUSAL_LM"
+    head = ["classifier", "score"] if is_tagger else None  # peft itself leaves out the head of a causal model
     config = peft.LoraConfig(
-        task_type=task, r=RANK, lora_alpha=ALPHA, target_modules="all-linear", exclude_modules=["classifier", "score"]
+        task_type=task, r=RANK, lora_alpha=ALPHA, target_modules="all-linear", exclude_modules=head
     )
     model = peft.get_peft_model(_load(name, is_tagger), config)
     collate = transformers.DataCollatorForTokenClassification(tokenizer)

@@ -7,8 +7,6 @@ Data, VLDB 2022, algorithms 2 to 4, with the settings of its experiments; the wo
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

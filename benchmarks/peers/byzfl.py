@@ -6,8 +6,6 @@ python -m benchmarks.peers.byzfl WORK
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Shared by all measured systems: the work, the network, the clock, and the result as one line of JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

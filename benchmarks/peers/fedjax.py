@@ -4,8 +4,6 @@ python -m benchmarks.peers.fedjax WORK
 """
 # mypy: disable-error-code="import-not-found"
 
-from __future__ import annotations
-
 import sys
 
 import jax

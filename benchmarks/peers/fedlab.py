@@ -4,8 +4,6 @@ python -m benchmarks.peers.fedlab WORK
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import sys
 
 from fedlab.contrib.algorithm.fedavg import FedAvgSerialClientTrainer, FedAvgServerHandler

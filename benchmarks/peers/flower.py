@@ -4,8 +4,6 @@ python -m benchmarks.peers.flower WORK        a Grid in memory hands messages st
 python -m benchmarks.peers.flower ray WORK    Flower's simulation on Ray, one worker; CPU time of all its processes
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -4,8 +4,6 @@ python -m benchmarks.peers.jax_loop WORK
 """
 # mypy: disable-error-code="import-not-found,untyped-decorator"
 
-from __future__ import annotations
-
 import sys
 
 import jax

@@ -1,8 +1,6 @@
 """The networks of `common.py` in JAX, with channels last, which XLA convolves fastest."""
 # mypy: disable-error-code="import-not-found"
 
-from __future__ import annotations
-
 import jax
 import numpy as np
 import torch

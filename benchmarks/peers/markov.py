@@ -8,8 +8,6 @@ algorithm 1, with a step size that adapts.
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

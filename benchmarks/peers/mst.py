@@ -8,8 +8,6 @@ a tree of pairs, and its pairs.
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

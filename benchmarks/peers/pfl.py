@@ -4,8 +4,6 @@ python -m benchmarks.peers.pfl WORK
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ python -m benchmarks.peers.pfl_private WORK
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ python -m benchmarks.peers.rules PEER RULE N D REPEATS
 """
 # mypy: disable-error-code="import-not-found,misc"
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ python -m benchmarks.peers.without_noise SYSTEM WORK ROWS
 """
 # mypy: disable-error-code="import-not-found,import-untyped,misc"
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ two need MNIST and USPS), rates (needs USPS, Adult and Office-Caltech), and lang
 lower_blocks (these need Banking77, SST-2, GSM8K and the extra `hub`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from benchmarks.helpers.harness import run_benchmark

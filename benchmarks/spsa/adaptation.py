@@ -1,7 +1,5 @@
 """Stage 3 of examples/five_methods on MNIST and USPS: shared directions under a rule, beside the alternatives."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path

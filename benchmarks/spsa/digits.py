@@ -1,7 +1,5 @@
 """The cost of quantising the derivative, and which settings tolerate Byzantine clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from benchmarks.helpers.harness import spread, table

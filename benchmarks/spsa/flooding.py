@@ -1,7 +1,5 @@
 """SPSA without a server: its accuracy beside all-to-all communication, and its traffic beside gossip with gradients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any

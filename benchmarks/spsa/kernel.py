@@ -1,7 +1,5 @@
 """Random directions added to weights, beside torch's own ways to add and to draw."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

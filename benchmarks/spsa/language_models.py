@@ -1,7 +1,5 @@
 """SPSA's defaults for language models, beside LoRA and the head at tuned rates, and beside gradients."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The four tasks of `language_models.py`. The radii of SPSA's defaults were chosen on other tasks."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The CPU time of SPSA's rounds on shifts, beside a plain MeZO loop that computes every block for every loss."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Memory of one client that trains 100 million weights, beside the weights themselves."""
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

@@ -1,7 +1,5 @@
 """The four tasks of `rates.py`. None of them was used to choose the constants of SPSA's learning rate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """SPSA's measured learning rate beside the formula, and beside a constant rate that is tuned on validation data."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

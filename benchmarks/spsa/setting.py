@@ -1,7 +1,5 @@
 """The common settings of the parts that train on digits."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ Every part compares with runs that nothing happened to: the hash of the state, t
 rounds of metrics.jsonl except their seconds. What clients keep lies in files, as in large runs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Faults of Ray workers and nodes, with both transports."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

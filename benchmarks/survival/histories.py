@@ -1,7 +1,5 @@
 """Random histories of runs, and what must hold of their logs."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Runs in processes of their own, which may be killed, and what must come out of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

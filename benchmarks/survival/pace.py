@@ -1,7 +1,5 @@
 """A run that lasts as long on every machine."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from pathlib import Path

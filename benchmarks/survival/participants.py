@@ -1,7 +1,5 @@
 """A run with sites to which something happens all the time; in the end everybody has the model."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import shutil

@@ -4,8 +4,6 @@ Each case runs with both transports in turn.
 python -m benchmarks.traffic [CASE ...] [--weights N] [--rate MBIT] [--tiny], as root
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

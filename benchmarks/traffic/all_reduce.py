@@ -3,8 +3,6 @@
 python -m benchmarks.traffic.all_reduce HOST RANK RANKS WEIGHTS
 """
 
-from __future__ import annotations
-
 import sys
 from statistics import median
 from time import monotonic

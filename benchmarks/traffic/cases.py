@@ -1,7 +1,5 @@
 """The experiments whose rounds are measured."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A head without CPUs and three nodes with one worker each, in network namespaces of this machine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -6,8 +6,6 @@ Small clusters have real Ray workers. For large ones, the object store's coordin
 one worker serves all logical nodes; the ranks of the collective transport are forks (see `ranks`).
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections import deque

@@ -3,8 +3,6 @@
 python -m benchmarks.traffic.meter ADDRESS FOLDER NAMESPACE,... WEIGHTS ROUNDS CASE ...
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import subprocess

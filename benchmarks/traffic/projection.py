@@ -1,7 +1,5 @@
 """The share of a round in which a larger cluster trains, from its traffic, its arithmetic and measured CPU times."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The ranks are forks of this process with real gloo sockets, so that 64 fit on on
 so that they do not preempt each other, as on a cluster.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import sys

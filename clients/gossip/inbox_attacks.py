@@ -3,8 +3,6 @@
 The attack sees an inbox as the rule will: its rows are differences from the receiver's model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A peer's new model is own + share * aggregate. The aggregate combines the differ
 own, and the share is the total mixing weight of its neighbours.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

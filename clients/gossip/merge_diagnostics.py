@@ -1,7 +1,5 @@
 """Collects what a rule reports on single gossip inboxes into tensors with one row per inbox."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ There are N peers, k of which are the receivers of the block, and m messages. An
 `received`, which holds the mixing weight of each message that has arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

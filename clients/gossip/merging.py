@@ -18,8 +18,6 @@ A server optimiser steps from the model with which the peer began its round, alo
 its merge. On a complete graph of equal peers, that is the aggregate of a server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

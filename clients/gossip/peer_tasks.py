@@ -6,8 +6,6 @@ rows there as pages: groups of consecutive rows, to which the coordinator holds 
 several blocks that a worker computes in one call.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate

@@ -6,18 +6,16 @@ A peer's *message* is its trained model. Its *observations* are values such as i
 for all receivers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.admission import refused_statistics
+from fedgen.aggregation.admission import Measurements, refused_statistics
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
-from fedgen.clients.client_failures import train_survivors
+from fedgen.clients.client_failures import read_results, train_survivors
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
 from fedgen.clients.compressing import publish, restart_public
 from fedgen.clients.remote_tensors import move_tensor
@@ -25,7 +23,7 @@ from fedgen.clients.sharded_tables import concat_rows, partly_known, select_rows
 from fedgen.contracts import Block, Update
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.machine.device import on_host, rows_at
+from fedgen.machine.device import download, on_host, rows_at
 from fedgen.machine.lazy_imports import sparse
 from fedgen.network.topology.graph import Matrix
 from fedgen.parameters import Array, Layout, Tensors, canonical
@@ -141,24 +139,32 @@ def observe(components: Components, models: Tensor) -> Tensors:
 
     The result {name: [n, ...]} is on the host. It has `NORM`, `VALID_STATISTICS` and the rule's own names.
     """
+    return _conclude_observations(components, *download(_measure_models(components, models)))
+
+
+def _measure_models(components: Components, models: Tensor) -> tuple[Measurements, Tensors]:
+    """Return the measurements for admission and those for the rule, without waiting for a GPU."""
     layout = components.method.layout
-    without_statistics = models
+    without_statistics, statistics = models, None
     if layout.statistics:
+        statistics = models[:, layout.statistics_slice]
         without_statistics = models.clone()
         without_statistics[:, layout.statistics_slice] = 0
-    norms = torch.linalg.vector_norm(without_statistics, dim=1)
-    observations = {NORM: on_host(norms).double().mul_(1 + NORM_MARGIN)}
-    if layout.statistics:
-        limit = components.limits().statistic
-        refused = refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit)
-        is_valid = torch.ones(len(models), dtype=torch.bool)
-        is_valid[list(refused)] = False
-        observations[VALID_STATISTICS] = is_valid
+    measurements = Measurements(torch.linalg.vector_norm(without_statistics, dim=1), statistics)
     batched_rule = components.rule.batched()
-    if batched_rule is not None:
-        by_rule = batched_rule.observe(on_host(models) if components.rule.host else models, layout)
-        observations |= {name: on_host(value) for name, value in by_rule.items()}
-    return observations
+    if batched_rule is None:
+        return measurements, {}
+    return measurements, batched_rule.observe(on_host(models) if components.rule.host else models, layout)
+
+
+def _conclude_observations(components: Components, measurements: Measurements, by_rule: Tensors) -> Tensors:
+    observations = {NORM: measurements.norms.double().mul_(1 + NORM_MARGIN)}
+    if measurements.statistics is not None:
+        layout, limit = components.method.layout.of_statistics, components.limits().statistic
+        is_valid = torch.ones(len(measurements.norms), dtype=torch.bool)
+        is_valid[list(refused_statistics(measurements.statistics, layout, limit))] = False
+        observations[VALID_STATISTICS] = is_valid
+    return observations | by_rule
 
 
 @dataclass(frozen=True)
@@ -195,7 +201,8 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
 
     layout = federation.sent_layout(broadcast.reply_layout)
     own_models, start_messages = _build_messages(federation, layout, block, update)
-    own_observations = observe(federation, own_models)
+    metrics, measured = read_results(federation, (update.metrics, _measure_models(federation, own_models)))
+    own_observations = _conclude_observations(federation, *measured)
     diverged = _find_diverged(own_models, own_observations)
     if diverged:  # these peers keep their last models
         own_models[diverged] = start_messages[diverged].to(own_models.dtype)
@@ -237,7 +244,7 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
         rejected={int(block.clients[position]): reason for position, reason in malformed.items()},
         failed=failed,
         client_state=client_state,
-        metrics=update.metrics,
+        metrics=metrics,
         noisy_steps=noisy_steps,
         sizes=sizes,
     )

@@ -1,7 +1,5 @@
 """Gives the module variables of this process the driver's values."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Mapping, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Intercepts what the user's code does to files, with an audit hook and with wrappers around functions."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

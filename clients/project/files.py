@@ -4,8 +4,6 @@ The copy has the driver's absolute paths below a temporary folder. Its folders l
 files that did not travel.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

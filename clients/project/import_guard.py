@@ -4,8 +4,6 @@ The driver has usually imported the module already, and has since written result
 begins a log. Files of the private copy, and those that the import itself creates, need no protection.
 """
 
-from __future__ import annotations
-
 import filecmp
 import glob
 import io

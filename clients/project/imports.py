@@ -1,7 +1,5 @@
 """Imports the user's modules from the sources of a snapshot, whatever the files on this machine hold by now."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -13,7 +11,6 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from fedgen.basics.context_variables import set_within
 from fedgen.custom.analysis.bytecode import walk_code
 from fedgen.custom.analysis.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
@@ -38,7 +35,7 @@ class SnapshotLoader(SourceFileLoader):
         if _IS_IMPORTING.get() or _MODULES.around_import is None:
             super().exec_module(module)
             return
-        with _MODULES.around_import(self.name), set_within(_IS_IMPORTING, True):
+        with _MODULES.around_import(self.name), _IS_IMPORTING.set(True):
             super().exec_module(module)
 
     def get_data(self, path: str) -> bytes:

@@ -1,7 +1,5 @@
 """Decides which variables keep a worker's own values: its devices, and the paths that are valid only on its node."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """Reads and writes the members of dictionaries and configuration objects, without running their own code."""
 
-from __future__ import annotations
-
 import sys
 from abc import ABC
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """The temporary folder that holds a process's copy of the project, and its removal."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The snapshot of a project, and its installation in another process."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

@@ -4,8 +4,6 @@ Tables of options, classes and functions are split into their members, each of w
 is then set in place, so that every name for its table sees it, and a member that cannot travel affects no other.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping

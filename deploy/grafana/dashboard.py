@@ -1,7 +1,5 @@
 """Writes dashboard.json, the Grafana dashboard of runs: python deploy/grafana/dashboard.py."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

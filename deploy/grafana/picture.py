@@ -4,8 +4,6 @@ It runs examples/quickstart.toml slowly on Ray, loses a worker now and then, and
 PYTHONPATH=. .venv/bin/python deploy/grafana/picture.py
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

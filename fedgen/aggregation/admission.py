@@ -1,7 +1,5 @@
 """Admission: the checks that every row passes before any rule, including the plain mean, sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,10 +12,10 @@ from fedgen.aggregation.running_statistics import apply_rule, statistics_of, wit
 from fedgen.aggregation.side_channels import cap_weights
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
-from fedgen.machine.device import on_host, rows_at, to_device_of
+from fedgen.machine.device import download, on_host, rows_at, to_device_of
 from fedgen.network.topology.graph import Matrix, by_row, weighted_sums, with_data
 from fedgen.parameters import Array, Layout, Tensors
-from fedgen.rows import Select, inside, norms_far_below
+from fedgen.rows import LocalRows, Select, inside, norms_far_below, select_where
 
 WEIGHT_LIMIT = 1e9
 """Largest admitted weight: no client holds more samples."""
@@ -47,7 +45,7 @@ class Admission:
 
     def select(self, values: Tensor) -> Tensor:
         """Return the admitted rows of values[n, ...], without a copy if none was rejected."""
-        return values[self.mask.to(values.device)] if self.reasons else values
+        return select_where(values, self.mask) if self.reasons else values
 
     def also_rejecting(self, reasons: dict[int, str]) -> Admission:
         """Reject further rows, with the reasons given by position."""
@@ -85,16 +83,39 @@ def admit(norms: Tensor, weights: Tensor, norm_limit: float) -> Admission:
     return Admission(torch.from_numpy(mask), reasons)
 
 
+@dataclass(frozen=True)
+class Measurements:
+    """What admission reads of n updates: their norms[n], and the values[n, s] of any statistics."""
+
+    norms: Tensor
+    statistics: Tensor | None
+
+    @classmethod
+    def of(cls, updates: Rows, reference: Tensor, layout: Layout, limits: Limits) -> Measurements:
+        """Measure updates[n, d], the differences from reference[d] or [n, d]. The results may still be on a GPU."""
+        norms = norms_far_below(updates, limits.norm)  # with the statistics, they are upper bounds
+        if norms is None:
+            parameters = without_statistics(updates, layout)
+            if isinstance(parameters, LocalRows):
+                norms = torch.stack(parameters.squares()).sum(0).sqrt()
+            else:
+                norms = parameters.norms()
+        if not layout.statistics:
+            return cls(norms, None)
+        return cls(norms, reference[..., layout.statistics_slice].double() + statistics_of(updates, layout).double())
+
+    def admission(self, weights: Tensor, layout: Layout, limits: Limits) -> Admission:
+        """Check the measurements, once they are on the host, and the weights float64[n]."""
+        admission = admit(self.norms, weights, limits.norm)
+        if self.statistics is None:
+            return admission
+        refused = refused_statistics(self.statistics, layout.of_statistics, limits.statistic)
+        return admission.also_rejecting({row: why for row, why in refused.items() if row not in admission.reasons})
+
+
 def admission_of(updates: Rows, weights: Tensor, reference: Tensor, layout: Layout, limits: Limits) -> Admission:
     """Check updates[n, d], the differences from reference[d] or [n, d]. Statistics are checked as absolute values."""
-    norms = norms_far_below(updates, limits.norm)  # with the statistics, they are upper bounds
-    admission = admit(without_statistics(updates, layout).norms() if norms is None else norms, weights, limits.norm)
-    if not layout.statistics:
-        return admission
-    changes = statistics_of(updates, layout).double()
-    before = reference[..., layout.statistics_slice].double()
-    refused = refused_statistics(before + changes, layout.of_statistics, limits.statistic)
-    return admission.also_rejecting({row: reason for row, reason in refused.items() if row not in admission.reasons})
+    return download(Measurements.of(updates, reference, layout, limits)).admission(weights, layout, limits)
 
 
 def refused_statistics(values: Tensor, layout: Layout, limit: float) -> dict[int, str]:
@@ -106,6 +127,8 @@ def refused_statistics(values: Tensor, layout: Layout, limit: float) -> dict[int
     """
     reasons: dict[int, str] = {}
     values = on_host(values)
+    if _are_well_within(values.double().numpy(force=True), layout, limit):
+        return reasons
     for name, (columns, _) in layout.columns.items():
         part = values[:, columns]
         variance = name in layout.variances
@@ -126,6 +149,12 @@ def refused_statistics(values: Tensor, layout: Layout, limit: float) -> dict[int
                 reason = f"is {worst:.3g}, beyond {bound:.3g} (aggregation.statistics_limit)"
             reasons.setdefault(row, f"statistic {name} {reason}")
     return reasons
+
+
+def _are_well_within(values: Array, layout: Layout, limit: float) -> bool:
+    """Return whether all statistics[n, s] are clearly valid, which is quicker to tell than the reasons."""
+    are_small = np.abs(values).max(initial=0) < min(1, limit) * limit / 2
+    return bool(are_small) and all(values[:, layout.columns_of(name)].min(initial=0) >= 0 for name in layout.variances)
 
 
 def _format_distinct(large: float, small: float) -> tuple[str, str]:
@@ -318,6 +347,6 @@ class Squares:
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         here = inside(self.part, columns)
         wide = chunk if chunk.dtype == torch.float64 else chunk.float()
-        mean = (self.shares.to(wide) @ wide)[here].double()
+        mean = (to_device_of(self.shares, wide).to(wide) @ wide)[here].double()
         moved = self.aggregate[columns][here].to(mean)
         return torch.stack([(moved - mean).square().sum(), mean.square().sum(), moved.square().sum()])[None]

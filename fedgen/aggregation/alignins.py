@@ -1,7 +1,5 @@
 """AlignIns, a defence against backdoors that inspects the direction of every update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Admission for `fedgen.aggregate`. Its limit is relative, as the scale of the updates is unknown outside a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Bulyan: repeated Krum, then the mean of the values nearest to the median."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

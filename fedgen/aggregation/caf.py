@@ -1,7 +1,5 @@
 """CAF: down-weights updates along the direction of largest variance."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

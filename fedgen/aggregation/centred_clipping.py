@@ -1,7 +1,5 @@
 """Centred clipping: clips each update's difference from a centre to a radius."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 

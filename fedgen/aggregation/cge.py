@@ -1,7 +1,5 @@
 """Comparative gradient elimination (CGE): drops the updates with the largest norms."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """CS+, which clips the neighbours' differences from a peer's model to a radius that follows them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Delta-Sum: models before training are averaged, changes by training are summed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, ClassVar

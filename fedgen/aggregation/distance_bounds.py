@@ -15,8 +15,6 @@ What float64 itself computes is wrong by at most d 2^-53 (|g_i| + |g_j|)^2 <= d 
 columns in all.  Both are taken 1.01 times, for the terms of second order and the errors of the bounds themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain

@@ -1,7 +1,5 @@
 """Divide and conquer (DnC): drops the outliers along the top singular vector."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 from typing import Annotated

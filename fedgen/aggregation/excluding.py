@@ -1,7 +1,5 @@
 """The base class of rule wrappers that exclude clients by what they remember of them."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import replace
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Helpers for rules that exclude clients, and metrics of their decisions against the true attackers."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

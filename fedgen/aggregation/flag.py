@@ -9,8 +9,6 @@ The steps of the paper's algorithm 1:
 The rule weighs k sets of n updates at once, such as the inboxes of gossip peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 

@@ -16,8 +16,6 @@ built: Y = X B, and B[n, m] follows from the eigenvectors of R^T K R. All arrays
 of updates are fitted at once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

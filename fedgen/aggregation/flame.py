@@ -1,7 +1,5 @@
 """FLAME, a defence against backdoors by clustering, clipping and noise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 

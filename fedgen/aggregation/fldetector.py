@@ -1,7 +1,5 @@
 """FLDetector, which removes clients whose updates are inconsistent with their own earlier ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt

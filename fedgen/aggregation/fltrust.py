@@ -1,7 +1,5 @@
 """FLTrust: updates are weighted by their agreement with an update of the server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """FoolsGold: clients with similar updates weigh less."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

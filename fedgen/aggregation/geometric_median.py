@@ -1,7 +1,5 @@
 """The geometric median, which minimises the sum of distances to the updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

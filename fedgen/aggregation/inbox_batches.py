@@ -1,7 +1,5 @@
 """Weighs many inboxes in few calls of a rule, because most of the time of a small inbox is the overhead of NumPy."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

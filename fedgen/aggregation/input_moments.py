@@ -1,7 +1,5 @@
 """The second moments of the inputs that a layer was trained on, as far as the updates of its weights show them."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn.functional import normalize

@@ -1,7 +1,5 @@
 """A mean whose weights the server learns on a few samples of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated

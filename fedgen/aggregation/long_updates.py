@@ -4,8 +4,6 @@ More steps on more samples average out noise, so the update of a large client is
 they are to each other. Scaling does not change a direction. No reported sample count is needed.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedgen.aggregation.filtering import cosines

@@ -1,7 +1,5 @@
 """Minimum-diameter averaging (MDA): the mean of the subset of updates with the smallest diameter."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

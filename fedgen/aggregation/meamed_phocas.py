@@ -1,7 +1,5 @@
 """Means of the values nearest to a centre: MeaMed around the median, Phocas around the trimmed mean."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The weighted mean, which is the rule of FedAvg."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

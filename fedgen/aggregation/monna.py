@@ -1,7 +1,5 @@
 """MoNNA: the mean of the models nearest to the receiver's own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Pre-aggregation wrappers: nearest-neighbour mixing, bucketing and norm clipping."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The rule wrapper `rare_inputs`, a filter against backdoors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

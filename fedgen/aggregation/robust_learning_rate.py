@@ -1,7 +1,5 @@
 """The robust learning rate, a defence against backdoors by a vote on the sign of every coordinate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

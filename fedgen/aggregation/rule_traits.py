@@ -1,7 +1,5 @@
 """What the classes of an experiment's rule and its wrappers declare, which is needed before they are built."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from fedgen import registry

@@ -1,7 +1,5 @@
 """Keeps reported weights and appended tensors from bypassing a robust rule."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

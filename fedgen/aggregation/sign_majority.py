@@ -1,7 +1,5 @@
 """Coordinate-wise majority vote on signs, as in signSGD."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

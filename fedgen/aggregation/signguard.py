@@ -1,7 +1,5 @@
 """SignGuard, which filters updates by their norms and by the statistics of their signs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Count sketches of updates: short vectors that approximately preserve their inner products."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -37,9 +35,9 @@ class CountSketch:
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         first = torch.zeros(1, dtype=torch.int64)
-        uniform = self.streams.uniform("history.sketch", 0, first, chunk.shape[1], columns.start)
+        uniform = self.streams.on(chunk.device).uniform("history.sketch", 0, first, chunk.shape[1], columns.start)
         signs = uniform.sub_(0.5).sign_()  # none is exactly a half
-        return fold(chunk.float() * signs.to(chunk.device), self.width)
+        return fold(chunk.float() * signs, self.width)
 
 
 def fold(values: Tensor, width: int = WIDTH) -> Tensor:

@@ -1,7 +1,5 @@
 """Order statistics of every column, by sorting networks: a few hundred minima and maxima of whole rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, reduce
 from operator import and_

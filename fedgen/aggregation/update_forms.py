@@ -1,7 +1,5 @@
 """Converts the updates that `fedgen.aggregate` takes to rows, and a row back to the form of an update."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A graph is {node: its neighbours}, and a set of nodes is an integer with a bit for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

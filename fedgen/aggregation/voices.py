@@ -1,7 +1,5 @@
 """The rule `voices`: a weighted geometric median in which colluding updates share one vote."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

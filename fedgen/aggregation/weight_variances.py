@@ -3,8 +3,6 @@
 A model is a flat row of d values. It has t weight tensors, which are its parameters with at least two dimensions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import prod
 
@@ -21,8 +19,20 @@ from fedgen.rows import inside
 
 def measure_variances(models: Tensor, layout: Layout) -> Array:
     """Return float64[k, t], the population variance of each weight tensor of models[k, d]; not finite on overflow."""
-    if models.device != HOST and layout.weights:
-        return _measure_on_gpu(models, layout)
+    return np.asarray(on_host(measure_on_device(models, layout)).numpy())
+
+
+def measure_on_device(models: Tensor, layout: Layout) -> Tensor:
+    """Return the result of `measure_variances` on the device of the models. A GPU reads each value once."""
+    if models.device == HOST or not layout.weights or not len(models):
+        return torch.from_numpy(_measure_on_host(models, layout))
+    variances = models.new_empty(len(layout.weights), len(models))
+    for name, of_tensor in zip(layout.weights, variances, strict=True):
+        torch.var(models[:, layout.columns_of(name)], dim=1, correction=0, out=of_tensor)
+    return variances.T.to(torch.float64, memory_format=torch.contiguous_format)
+
+
+def _measure_on_host(models: Tensor, layout: Layout) -> Array:
     rows = on_host(models).numpy()
     variances = np.empty((len(models), len(layout.weights)))
     with np.errstate(all="ignore"):
@@ -33,14 +43,6 @@ def measure_variances(models: Tensor, layout: Layout) -> Array:
             mean_square = np.vecdot(values, values).astype(np.float64) / size
             variances[:, index] = mean_square - mean**2
     return np.maximum(variances, 0)
-
-
-def _measure_on_gpu(models: Tensor, layout: Layout) -> Array:
-    """Measure all tensors before copying the result to the host, as each copy waits for the GPU."""
-    tensors = [models[:, layout.columns_of(name)] for name in layout.weights]
-    means = torch.stack([values.mean(1) for values in tensors], dim=1).double()
-    mean_squares = torch.stack([values.square().mean(1) for values in tensors], dim=1).double()
-    return np.asarray(on_host((mean_squares - means.square()).clamp_min(0)).numpy())
 
 
 def measure_variances_of_updates(updates: Rows, reference: Tensor, layout: Layout) -> Array:
@@ -79,11 +81,15 @@ class SliceMoments:
 
 def rescale_weights(models: Tensor, factors: Array, layout: Layout) -> None:
     """Set v <- (v - mean(v)) * factor + mean(v) for every weight tensor v of models[k, d], with factors[k, t]."""
+    on_device = to_device_of(factors, models).to(models.dtype)
     for index, name in enumerate(layout.weights):
         if (factors[:, index] == 1).all():
             continue
         values = models[:, layout.columns_of(name)]
-        factor = to_device_of(factors[:, index], values).to(values.dtype)[:, None]
+        factor = on_device[:, index, None]
+        if models.device != HOST:  # where two kernels do it
+            torch.lerp(values.mean(1, keepdim=True), values, factor, out=values)
+            continue
         values.mul_(factor)  # in place, the formula is v * factor + mean(v) * (1 - factor)
         original_mean = values.mean(1, keepdim=True).div(factor)
         values.add_(original_mean.mul_(1 - factor))

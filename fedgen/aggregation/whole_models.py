@@ -1,7 +1,5 @@
 """Notices whole models that are passed to a rule which needs their differences from the global model."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from math import ceil

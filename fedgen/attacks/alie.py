@@ -1,7 +1,5 @@
 """A Little Is Enough: all Byzantine clients shift their update within the spread of the honest ones."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import NormalDist
 from typing import Annotated, ClassVar

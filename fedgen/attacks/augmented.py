@@ -1,7 +1,5 @@
 """Augmented data: benign workers that train on images warped by a nonlinear map."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
@@ -17,7 +15,7 @@ from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.errors import SettingError
-from fedgen.machine.device import HOST, on_host
+from fedgen.machine.device import HOST, constant, on_host, to_device_of
 from fedgen.registry import register
 from fedgen.settings.idle import unless
 from fedgen.streams import Streams
@@ -82,10 +80,10 @@ class Augmented(BaseAttack):
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         chosen = drawn_samples(block, byzantine, self.share, "augmented")
-        lookups = {HOST: self._lookup, byzantine.device: self._lookup.to(byzantine.device)}
+        lookups = {HOST: self._lookup, byzantine.device: to_device_of(self._lookup, byzantine)}
 
         def warp_images(x: Tensor, places: Tensor) -> Tensor:
-            noise = self._noise(block.streams, on_host(places)).to(x.device)
+            noise = to_device_of(self._noise(block.streams, on_host(places)), x)
             if self.run_info.scaling is None:
                 return sample_bilinear(x, lookups[x.device]) + noise
             scaling = self.run_info.scaling.on(x.device)
@@ -149,7 +147,7 @@ def smooth_remainder(values: Tensor, smoothness: float) -> Tensor:
 def sample_bilinear(x: Tensor, where: Tensor) -> Tensor:
     """Sample x[..., height, width] bilinearly at the pixel positions where[height, width, 2], clamped to the edge."""
     height, width = x.shape[-2:]
-    limits = torch.tensor([height - 1, width - 1], dtype=torch.float64).to(where.device)
+    limits = constant((height - 1, width - 1), where.device, torch.float64)
     at = where.clamp_min(0).minimum(limits)
     low = at.floor().minimum((limits - 1).clamp_min(0))
     part = (at - low).flatten(0, 1)

@@ -1,7 +1,5 @@
 """A backdoor whose updates stay inside the spread of the honest ones, and do not resemble each other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import product
 from typing import Annotated, ClassVar
@@ -137,7 +135,7 @@ class WithNoise:
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         rows = wide(chunk)
-        return torch.cat([rows, (self.draws.uniform(columns) - 0.5).to(rows)])
+        return torch.cat([rows, (self.draws.uniform(columns, rows.device) - 0.5).to(rows)])
 
 
 @dataclass(frozen=True)

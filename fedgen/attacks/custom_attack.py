@@ -1,7 +1,5 @@
 """An attack from a user's function of the honest updates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """A backdoor that is hidden under copies of honest updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

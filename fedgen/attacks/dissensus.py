@@ -1,7 +1,5 @@
 """Dissensus: Byzantine peers cancel the messages of honest neighbours, so that peers never reach consensus."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """The distributed backdoor attack (DBA), in which no client trains on the whole trigger."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """An adaptive attack on defences that compare a client's successive updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

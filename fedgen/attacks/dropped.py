@@ -1,7 +1,5 @@
 """Updates with coordinates set to zero, as after packet loss."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -46,4 +44,4 @@ class Drop:
     share: float
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        return chunk.masked_fill((self.draws.uniform(columns) < self.share).to(chunk.device), 0.0)
+        return chunk.masked_fill(self.draws.uniform(columns, chunk.device) < self.share, 0.0)

@@ -1,7 +1,5 @@
 """False statistics: honest parameters with running means and variances that were never measured."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Fang's directed-deviation attacks on Krum and on the trimmed mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, ClassVar
@@ -125,7 +123,7 @@ class Beyond:
         sign = honest_mean(chunk, ~self.byzantine)[0].sign()
         extreme = torch.where(sign > 0, honest.amin(0), honest.amax(0))
         stretch = torch.where(extreme * sign > 0, 1 / self.b, self.b)
-        reach = (stretch - 1) * extreme * self.draws.uniform(columns).to(chunk)
+        reach = (stretch - 1) * extreme * self.draws.uniform(columns, chunk.device).to(chunk)
         sent = torch.zeros_like(chunk)
         sent[byzantine] = torch.where(sign == 0, 0.0, extreme + reach)
         return sent

@@ -1,7 +1,5 @@
 """Attacks that send a constant or zero update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

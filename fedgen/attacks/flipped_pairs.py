@@ -1,7 +1,5 @@
 """Flips the labels of custom samples that are pairs (x, y), where y is a class, a mask or several labels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

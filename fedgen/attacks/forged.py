@@ -1,7 +1,5 @@
 """Attacks that send malformed messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal

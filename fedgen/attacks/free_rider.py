@@ -1,7 +1,5 @@
 """Free riders, which do not train and send something that resembles an update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """A backdoor from a user's function, which adds a trigger to a batch (x, y) and returns the attacker's labels."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -11,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
+from fedgen.basics.annotations import signature_of
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import MARK_POISONED, Change
 from fedgen.contracts.targets import TargetKind
@@ -137,7 +136,7 @@ def is_backdoor_function(member: Any) -> bool:
     if inspect.isclass(member) or not callable(member):
         return False
     try:
-        parameters = [*inspect.signature(member).parameters.values()]
+        parameters = [*signature_of(member).parameters.values()]
     except ValueError:  # a built-in function
         return False
     if len(parameters) < 2 or parameters[1].default is not inspect.Parameter.empty:
@@ -157,7 +156,7 @@ def build_backdoor_class(
     A function that has a parameter `share` itself gets all samples.
     """
     keyword_only = inspect.Parameter.KEYWORD_ONLY
-    further_parameters = [*inspect.signature(function).parameters.values()][base.positional_arguments :]
+    further_parameters = [*signature_of(function).parameters.values()][base.positional_arguments :]
     parameters = {
         parameter.name: parameter.replace(kind=keyword_only)
         for parameter in further_parameters

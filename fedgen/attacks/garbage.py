@@ -1,7 +1,5 @@
 """Attacks that send non-finite or huge values and invalid weights."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf, nan
 from typing import Annotated, Literal

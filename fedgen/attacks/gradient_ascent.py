@@ -1,7 +1,5 @@
 """An attack that spends the spread of the honest updates on the directions to which the loss is most sensitive."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Inner-product manipulation: all Byzantine clients push against the honest mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Mimic: all Byzantine clients copy one honest client, so that its data weigh too much."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """The Min-Max and Min-Sum attacks, which stay within the spread of the honest updates."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass
 from math import sqrt

@@ -1,7 +1,5 @@
 """A backdoor in a single hidden unit, written against the rule `auto` behind `rare_inputs`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import prod

@@ -1,7 +1,5 @@
 """Noise instead of an update: Gaussian, or uniform."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -98,4 +96,4 @@ class UniformNoise:
     high: float
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        return self.low + (self.high - self.low) * self.draws.uniform(columns)
+        return self.low + (self.high - self.low) * self.draws.uniform(columns, chunk.device)

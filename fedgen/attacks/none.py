@@ -1,7 +1,5 @@
 """No attack."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fedgen.attacks.base import BaseAttack

@@ -1,7 +1,5 @@
 """Helpers for omniscient attacks, which optimise against a rule using inner products of the updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial

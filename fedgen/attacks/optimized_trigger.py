@@ -5,8 +5,6 @@ NeurIPS 2023. A3FL continues from the last round's trigger. Here every search st
 function of the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle, islice

@@ -1,7 +1,5 @@
 """PoisonedFL: an untargeted attack that pushes the model in the same random direction in every round."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 from statistics import NormalDist
@@ -56,9 +54,9 @@ class PoisonedFL(BaseAttack):
             return updates, attack_context.weights, memory
         start = None if attack_context.start is None else attack_context.start[attack_context.byzantine]
         model = context.reference if start is None else start.mean(0)
-        signs = context.streams.uniform("attack.poisoned_fl", 0, torch.tensor([0]), updates.size)[0].sub(0.5).sign()
+        streams = context.streams.on(model.device)
+        signs = streams.uniform("attack.poisoned_fl", 0, torch.tensor([0]), updates.size)[0].sub(0.5).sign()
         signs[context.layout.statistics_slice] = 0
-        signs = signs.to(model.device)
         change = torch.zeros_like(model)
         if memory:
             change = (model - memory["model"]) / max(1, context.round - int(memory["round"]))

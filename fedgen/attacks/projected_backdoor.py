@@ -1,7 +1,5 @@
 """Backdoors whose updates are projected: onto a ball (PGD), and onto rarely updated coordinates (Neurotoxin)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

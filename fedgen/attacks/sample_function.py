@@ -1,7 +1,5 @@
 """A data attack on any task, from a user's function that turns a sample into a poisoned one."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -11,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.attacks.function_backdoor import FunctionBackdoor
+from fedgen.basics.annotations import signature_of
 from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.custom.wrapped_functions import declared_by
 from fedgen.errors import FedgenError
@@ -87,6 +86,6 @@ def is_sample_function(member: Any) -> bool:
     if inspect.isclass(member) or not callable(member):
         return False
     try:
-        return next(iter(inspect.signature(member).parameters), "") in SAMPLE_NAMES
+        return next(iter(signature_of(member).parameters), "") in SAMPLE_NAMES
     except ValueError:  # a built-in function
         return False

@@ -1,7 +1,5 @@
 """Runs the searches of optimised attacks. Those against many inboxes advance together, and share calls of the rule."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Multiples of the honest update: sign flip, and scaling."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

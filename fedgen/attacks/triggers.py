@@ -1,7 +1,5 @@
 """Backdoor triggers that a real input can carry: a patch of an image, cells of a table's row, or words of a text."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """A colluding attack in which each attacker hides the common direction behind its own noise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, ClassVar

@@ -1,7 +1,5 @@
 """The comparison of two sets of scores that underlies the area under the ROC curve (AUC)."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

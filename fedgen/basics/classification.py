@@ -1,7 +1,5 @@
 """A component's declaration of when sites accept it, and when a run with it has an epsilon."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

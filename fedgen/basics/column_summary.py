@@ -1,7 +1,5 @@
 """One line about each column of a table, as the terminal and the report show it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Debug mode, which skips trial batches and handles no exception, and the end of a run whose debugger is quit."""
 
-from __future__ import annotations
-
 from bdb import BdbQuit
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,8 +7,6 @@ from contextvars import ContextVar
 from functools import wraps
 from traceback import walk_tb
 from typing import Any
-
-from fedgen.basics.context_variables import set_within
 
 _RAISED = ContextVar[list[BaseException] | None]("raised", default=None)
 """The exceptions that debug mode has let through; None outside it."""
@@ -24,7 +20,7 @@ def is_debugging() -> bool:
 def debugging(enabled: bool = True) -> Iterator[None]:
     """Enter debug mode. A block that fails raises its first exception, even if a library has wrapped that."""
     raised: list[BaseException] = []
-    with set_within(_RAISED, raised if enabled else None):
+    with _RAISED.set(raised if enabled else None):
         try:
             yield
         except Exception as error:

@@ -1,7 +1,5 @@
 """Finds exact duplicates among samples, on their device."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Forwards members of a wrapper to the component inside it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from operator import attrgetter

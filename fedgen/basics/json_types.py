@@ -1,7 +1,5 @@
 """The types of JSON and TOML values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

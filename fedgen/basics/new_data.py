@@ -1,19 +1,15 @@
 """Says whether files are read for a new run. Some are refused then, which a stored run or study has accepted."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-
-from fedgen.basics.context_variables import set_within
 
 _IS_NEW: ContextVar[bool | None] = ContextVar("reads_new_data", default=None)
 
 
-def reading_new_data(is_new: bool) -> AbstractContextManager[None]:
+def reading_new_data(is_new: bool) -> AbstractContextManager[object]:
     """Say whether the data that are read in this block are new, unless an outer block has done so."""
     outer = _IS_NEW.get()
-    return set_within(_IS_NEW, is_new if outer is None else outer)
+    return _IS_NEW.set(is_new if outer is None else outer)
 
 
 def reads_new_data() -> bool:

@@ -1,7 +1,5 @@
 """The two levels of notes: a `WarningNote` is a warning, and any other string is information."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Finds the first few of many sorted values in linear time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

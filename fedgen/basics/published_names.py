@@ -4,10 +4,11 @@ A name in `ALIASES` is accepted. A name in `ADVICE` is ambiguous or incomplete, 
 Methods such as FedAdam, which stand for several settings, are in `fedgen.settings.presets`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
+
+GAN_METHODS = ("fedsyn", "servergen")
+"""The methods that train a GAN."""
 
 ALIASES: Mapping[str, Mapping[str, str]] = {
     "server_optimizer": {"fedadam": "adam", "fedyogi": "yogi", "fedadagrad": "adagrad"},

@@ -4,8 +4,6 @@
 as in `ReadingRules(reading).joins_classes_by_name`, and never compares the number.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,15 +1,11 @@
 """Runs a part of the server's work in one process, even if several processes run copies of the server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 from torch import Tensor
-
-from fedgen.basics.context_variables import set_within
 
 Collect = Callable[[], Tensor]
 """Returns all updates [n, d] in this process, as `Rows.collect` does."""
@@ -37,5 +33,5 @@ def run_once[Result](work: Callable[[Collect], Result], collect: Collect) -> Res
 @contextmanager
 def running_once_by(implementation: RunOnce | None) -> Iterator[None]:
     """Let the copies of the server implement `run_once`. None is for code that only this process runs."""
-    with set_within(_RUN_ONCE, implementation):
+    with _RUN_ONCE.set(implementation):
         yield

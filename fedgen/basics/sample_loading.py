@@ -3,16 +3,12 @@
 A result depends only on its request. What was announced with `expect` therefore changes the speed, never a result.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
-
-from fedgen.basics.context_variables import set_within
 
 THREAD_NAME = "fedgen-readers"
 """The name of the threads that serve readers in the training process. A fork of that process does not need them."""
@@ -80,7 +76,7 @@ class Readers:
     @contextmanager
     def serving(self) -> Iterator[None]:
         """Make these the `current_readers` for one task."""
-        with set_within(_CURRENT, (os.getpid(), self)):
+        with _CURRENT.set((os.getpid(), self)):
             yield
 
     def close(self) -> None:

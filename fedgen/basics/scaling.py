@@ -1,7 +1,5 @@
 """The scaling of a data set's samples for training, and its inverse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -108,7 +106,7 @@ class Scaling:
         return Scaling(self.mean * first.deviation + first.mean, self.deviation * first.deviation)
 
     def on(self, device: torch.device) -> Scaling:
-        return Scaling(self.mean.to(device), self.deviation.to(device))
+        return Scaling(*(each.to(device, non_blocking=device.type == "cuda") for each in (self.mean, self.deviation)))
 
     def record(self) -> dict[str, Json]:
         dtype = str(self.mean.dtype).removeprefix("torch.")
@@ -135,6 +133,10 @@ class Scalings:
 
     def __or__(self, other: Scalings) -> Scalings:
         return Scalings(self.inputs or other.inputs, self.targets or other.targets)
+
+    def after(self, first: Scalings) -> Scalings:
+        """Return the whole scaling of a model that carries this one, and whose data have had the `first`."""
+        return Scalings(self.inputs and self.inputs.after(first.inputs), self.targets) | first
 
     def without(self, other: Scalings) -> Scalings:
         return Scalings(None if other.inputs else self.inputs, None if other.targets else self.targets)

@@ -1,7 +1,5 @@
 """The format of a table file, recorded so that new rows can be written in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal

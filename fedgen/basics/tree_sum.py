@@ -1,7 +1,5 @@
 """Pairwise summation in a fixed binary tree, whose bits do not depend on who adds which subtree, or when."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The results of tasks carry the record of their worker to the coordinator.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, ClassVar

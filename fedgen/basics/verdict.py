@@ -1,7 +1,5 @@
 """The result of a test that fedgen applies to a run: it holds, it fails, or it could not be tested."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, NoReturn

@@ -1,7 +1,5 @@
 """What a model's outputs mean, and their conversion to the logits that built-in losses and metrics take."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 
@@ -15,6 +13,15 @@ Scale = Literal["logits", "log_probabilities", "probabilities"]
 COMPUTE_LOSS_ADVICE = "set training.compute_loss to a function (model, batch) -> loss"
 OTHER_SHAPES = "for several shapes, set training.compute_loss, with data.collate or training.evaluate"
 """The remedy for samples and outputs that fedgen cannot interpret."""
+
+
+def own_loss_recipe(collator: str) -> str:
+    """Say how a model of transformers trains on its own loss, with this collator."""
+    return (
+        "pass the model as an object and a tokenizer's records with labels as data, and set training.compute_loss to "
+        f"`lambda model, batch: model(**batch).loss` and data.collate to transformers' {collator}"
+    )
+
 
 TINY = 1e-30
 """The smallest probability whose logarithm is taken, so that its gradient stays finite."""

@@ -8,8 +8,6 @@
 | local | FedRep's head | none | set to zero, so that it is neither clipped nor released |
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal

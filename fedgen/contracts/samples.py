@@ -1,7 +1,5 @@
 """The training samples of a block of clients, as indices into shared arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -88,7 +86,8 @@ class Samples:
         samples = _gather_samples(pool, originals) if read is None else read
         if change is not None:
             mark_used("byzantine.attack")
-            samples[chosen] = change(samples[chosen], originals[chosen])
+            where = chosen.nonzero(as_tuple=True)  # a GPU would be waited for at every use of the mask
+            samples[where] = change(samples[where], originals[where])
         return samples
 
 

@@ -1,7 +1,5 @@
 """The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
@@ -9,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts.text_model import TextForm
+from fedgen.lazy_samples import map_chunks
 
 TargetKind = Literal["classes", "numbers", "labels", "tokens", "masks", "custom"]
 
@@ -131,11 +130,11 @@ def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor, ignores
         return "" if bool(((y == 0) | (y == 1)).all()) else "targets of kind 'labels' are 0 or 1 each"
 
     # Classes and tokens are such indices, unless they are ignored. Some must remain to be scored.
-    counted = y if kind == "classes" and not ignores else y[y != IGNORED]
+    counted = y if kind == "classes" and not ignores else map_chunks(lambda some: some[some != IGNORED], y)
     if kind == "classes" and not len(counted):
         return "samples all have the label that the loss ignores"
     if kind == "tokens":
-        silent = (y == IGNORED).all(1).nonzero().flatten()
+        silent = map_chunks(lambda some: (some == IGNORED).all(1), y).nonzero().flatten()
         if len(silent):
             return (
                 f"targets are all {IGNORED} in {len(silent)} samples, first in {silent[0]}: every sample needs a token "

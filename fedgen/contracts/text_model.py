@@ -1,7 +1,5 @@
 """What the readers of tokens need to know about the model of transformers that gets their samples."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The form of token sequences: their padding, their special tokens, and the tokens of further words."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ each of them calls a function of this module first. These functions do nothing u
 The test reads the file, so it also fails if the bug occurred in a worker, or if another handler has caught it.
 """
 
-from __future__ import annotations
-
 import dis
 import os
 import re

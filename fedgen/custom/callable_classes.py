@@ -4,14 +4,13 @@ For example, a class with `__init__(self, radius)` and `__call__(self, updates, 
 `steps`. The latter is a *call setting*. The `component_class` that wraps it is `FunctionRule` or `FunctionAttack`.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import cache
 from typing import Any
 
 from torch import nn
 
+from fedgen.basics.annotations import signature_of
 from fedgen.custom.callables import Constructor, FunctionSetup
 
 
@@ -30,7 +29,7 @@ def _with_parameters_of(component_class: type, user_class: type) -> type:
     The registry reads a component's settings from its signature, so the subclass presents that of the user's class.
     """
     constructor_parameters = {}
-    for name, parameter in inspect.signature(user_class).parameters.items():
+    for name, parameter in signature_of(user_class).parameters.items():
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             default = None if name == "f" else parameter.default  # None lets the run supply f
             constructor_parameters[name] = parameter.replace(kind=parameter.KEYWORD_ONLY, default=default)
@@ -43,7 +42,7 @@ def _with_parameters_of(component_class: type, user_class: type) -> type:
 
     setup = inspect.Parameter("function_setup", inspect.Parameter.KEYWORD_ONLY, default=None)
     call = user_class.forward if issubclass(user_class, nn.Module) else user_class.__call__
-    call_signature = inspect.signature(call)
+    call_signature = signature_of(call)
     may_have_call_settings = len(call_signature.parameters) > 2  # the first two are `self` and the updates
     class_attributes = {
         "__init__": initialise,

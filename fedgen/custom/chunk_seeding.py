@@ -4,8 +4,6 @@ Such a function is applied to each range of columns of the updates. That may hap
 component's method (its *hook*) has returned, so the function carries the seed that `seeding.py` gave to the hook.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Runs custom code that was written for a GPU, such as `x.cuda()`, on the CPU, which is called the *host*."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,12 +1,9 @@
 """Moves the batches, losses and other objects of custom code between the CPU, called the *host*, and a GPU."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
+from collections.abc import Callable, Hashable, Mapping, MutableMapping, MutableSequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from inspect import signature
 from itertools import chain
 from types import MemberDescriptorType, ModuleType
 from typing import Any
@@ -14,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.annotations import signature_of
 from fedgen.custom.module_copy import deep_copy
 from fedgen.machine.device import HOST, to_without_waiting
 
@@ -43,7 +41,7 @@ def to_device(value: Any, device: torch.device, depth: int = MAX_DEPTH) -> Any:
         options = {"non_blocking": True} if device != HOST and _takes_non_blocking(value.to) else {}
         return copy(value).to(device, **options)  # some, such as a `BatchEncoding`, move in place
     moved_items = _move_members(_items_of(value), device, depth - 1)
-    moved_attributes = _move_members(_attributes_of(value), device, depth - 1)
+    moved_attributes = _move_members(attributes_of(value), device, depth - 1)
     return _with_members(value, moved_items, moved_attributes) if moved_items or moved_attributes else value
 
 
@@ -57,9 +55,27 @@ def _move_members(members: Mapping[Any, object], device: torch.device, depth: in
     return replaced
 
 
+def map_leaves(value: Any, change: Callable[[Hashable, Any], object], path: tuple[Hashable, ...] = ()) -> Any:
+    """Replace all that is no container, as `to_device` knows them, by change(path, leaf). Originals stay unchanged.
+
+    >>> map_leaves({"x": [1, 2]}, lambda path, leaf: -leaf)
+    {'x': [-1, -2]}
+    """
+    is_leaf = isinstance(value, (Tensor, *TYPES_WITHOUT_TENSORS)) or callable(value) or len(path) > MAX_DEPTH
+    members = ({}, {}) if is_leaf else (_items_of(value), attributes_of(value))
+    if not any(members):
+        return change(path, value)
+    changed: tuple[dict[Any, object], ...] = ({}, {})
+    for before, after in zip(members, changed, strict=True):
+        for key, member in before.items():
+            if (new := map_leaves(member, change, (*path, (type(value), key)))) is not member:
+                after[key] = new
+    return _with_members(value, *changed) if any(changed) else value
+
+
 def _takes_non_blocking(method: Callable[..., object]) -> bool:
     with suppress(TypeError, ValueError):  # it has no signature
-        return "non_blocking" in signature(method).parameters
+        return "non_blocking" in signature_of(method).parameters
     return False
 
 
@@ -74,7 +90,8 @@ def _items_of(value: object) -> Mapping[Any, object]:
     return dict(enumerate(value)) if isinstance(value, tuple | MutableSequence) else {}
 
 
-def _attributes_of(value: object) -> dict[str, object]:
+def attributes_of(value: object) -> dict[str, object]:
+    """Return the attributes in an object's dictionary and in its slots."""
     names = list(getattr(value, "__dict__", ()))
     for base in type(value).__mro__:
         if "__slots__" in vars(base):  # each slot has a descriptor, under the mangled name if it is private

@@ -1,12 +1,11 @@
 """Functions that build a module, as models and encoders."""
 
-from __future__ import annotations
-
 import inspect
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.annotations import signature_of
 from fedgen.custom.origin import is_function
 
 
@@ -19,7 +18,7 @@ def factory_of(maker: Any) -> Any:
     """
     if not is_function(maker):
         return maker
-    arguments = inspect.signature(maker).parameters.values()
+    arguments = signature_of(maker).parameters.values()
 
     class Factory:
         accepts_any_parameter = any(argument.kind is argument.VAR_KEYWORD for argument in arguments)

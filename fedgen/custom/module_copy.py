@@ -7,8 +7,6 @@ original's layer. `deep_copy` corrects that. `snapshot` applies it to a module t
 `copies` is always the memo of `deepcopy`: the id of an original object -> its copy.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +20,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.notes import Topic
 from fedgen.custom.torchscript import refuse_exported
 from fedgen.custom.tracebacks import format_exception
@@ -55,7 +52,7 @@ _LOAN: ContextVar[WeightLoan | None] = ContextVar("loan", default=None)
 def borrowing_weights(only_reads: bool) -> Iterator[WeightLoan]:
     """If the caller `only_reads` the weights of a model of transformers or peft, do not copy them."""
     loan = WeightLoan()
-    with set_within(_LOAN, loan if only_reads else None):
+    with _LOAN.set(loan if only_reads else None):
         yield loan
 
 

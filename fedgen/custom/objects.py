@@ -9,8 +9,6 @@ For `Experiment(model=net)`, `lookup(reference)` returns the record or None, and
 it or raises an error. A process that only reads the run's folder has no record, and uses `absent(reference)` instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import pickle
@@ -24,7 +22,7 @@ from itertools import count
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from fedgen.basics.context_variables import set_within
+from fedgen.basics.annotations import signature_of
 from fedgen.errors import SettingError
 
 REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
@@ -152,9 +150,9 @@ class PickledObject(HeldObject):
 ARE_LEFT_OUT = ContextVar("are_left_out", default=False)
 
 
-def leaving_objects_out() -> AbstractContextManager[None]:
+def leaving_objects_out() -> AbstractContextManager[object]:
     """Pickle experiments and results without their objects, which fedgen sends once, for `receive`."""
-    return set_within(ARE_LEFT_OUT, True)
+    return ARE_LEFT_OUT.set(True)
 
 
 _HELD: WeakSet[HeldObject] = WeakSet()
@@ -279,7 +277,7 @@ def _create_maker(reference: str, value: Any) -> Callable[..., Any]:
 
     make.__qualname__ = reference
     make.__name__ = reference.removeprefix("object:").rpartition("-")[0]  # such as "Net"
-    vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
+    vars(make)["__signature__"] = signature_of(value) if is_factory else inspect.Signature()
     return make
 
 

@@ -1,7 +1,5 @@
 """Finds out whether custom code overwrites the weights of a module without reading them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

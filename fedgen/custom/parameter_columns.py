@@ -1,7 +1,5 @@
 """Hides the running statistics, such as BatchNorm's, from the updates that a custom rule or attack gets."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

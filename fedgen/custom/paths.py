@@ -1,7 +1,5 @@
 """Gives custom code a `Path` where it declares one. An experiment holds every path as text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from inspect import Parameter

@@ -1,7 +1,5 @@
 """Copies of the rows of a Hugging Face `datasets.Dataset`: in its place in an experiment, or in its pickle."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from dataclasses import dataclass

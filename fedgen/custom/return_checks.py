@@ -1,7 +1,5 @@
 """Checks what the methods of a custom component return."""
 
-from __future__ import annotations
-
 from fedgen.errors import FedgenError
 
 CONTRACTS = "fedgen.contracts"

@@ -11,8 +11,6 @@ An argument such as a context is represented by its round and clients. A seed th
 that makes the call nor on earlier calls.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,7 +24,6 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.context_variables import set_within
 from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
@@ -113,7 +110,7 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
         return
     description = repr([kind, *map(_seed_material, key)])
     seed = int.from_bytes(sha256(description.encode()).digest()[:8], "little")
-    with set_within(_ACTIVE_CALL, SeededCall(kind, seed)), own_global_generators():
+    with _ACTIVE_CALL.set(SeededCall(kind, seed)), own_global_generators():
         seed_global_generators(seed)
         yield
 

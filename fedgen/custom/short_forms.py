@@ -4,8 +4,6 @@ For example, `model=net` is short for `model={"name": net}`, and `data=samples` 
 `key` is always the dotted key of a setting.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@
 or change its entry. An old path must never become that of another module.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ For `write_trees` and `read_tree`, the location is a key of the client state. Fo
 is [dtype, offset in the bytes, *shape]. `where` is always the path of a value for messages, such as "state['steps']".
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Mapping, Sequence

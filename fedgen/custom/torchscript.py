@@ -1,7 +1,5 @@
 """Refuses modules of TorchScript and torch.export, which take no hooks or cannot change their mode."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -11,8 +11,6 @@ a worker. Its trace reaches the coordinator in one of two ways:
 `trace_of(error)` tries both ways to find the KeyError behind an error. `Trace.of(error)` describes only that error.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections import deque

@@ -5,8 +5,6 @@ the scales in attributes that torch does not know, so they are copied and moved 
 tensor of a copy, for example to move it to another device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any

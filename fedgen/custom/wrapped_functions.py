@@ -1,7 +1,5 @@
 """Looks through the wrappers of a callable, for the attributes and arguments that the user has given it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads LoRA adapters in the format of Hugging Face peft."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reading and writing files of arrays: data sets in the data directory, and cached embeddings."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What all readers do with a `ClassLabel` of Hugging Face: its missing labels, and declarations that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations

@@ -8,8 +8,6 @@ Its columns are any of `step_s`, `uplink_mbps`, `downlink_mbps`, `latency_s` and
   online. Times count from `virtual_time.trace_start_s`, and repeat after `virtual_time.availability_period_s`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

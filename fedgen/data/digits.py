@@ -1,7 +1,5 @@
 """scikit-learn's handwritten digits: 1,797 images of 8 x 8, part of the installation, so it needs no network."""
 
-from __future__ import annotations
-
 import gzip
 from dataclasses import dataclass
 from functools import cache

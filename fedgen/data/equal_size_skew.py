@@ -1,7 +1,5 @@
 """Label skew per client: equal numbers of samples, with a separate class distribution for each client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Feature skew: a different transformation of each client's inputs, independent of the partition."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Warnings about files whose names suggest another role than they have been given. None of them changes the reading."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

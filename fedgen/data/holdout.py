@@ -1,7 +1,5 @@
 """Splits off a test set from data that has none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Finds a data set on the Hugging Face Hub or in a folder of that layout, and opens it with the library `datasets`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Locates and downloads pretrained models from the Hugging Face Hub or from local folders."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -20,7 +18,6 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
@@ -101,7 +98,7 @@ _PLANNING = ContextVar("planning", default=False)
 @contextmanager
 def without_loading_large_models() -> Iterator[None]:
     """Enter a dry run, in which large models are not loaded and a folder needs only a configuration."""
-    with set_within(_PLANNING, True):
+    with _PLANNING.set(True):
         yield
 
 

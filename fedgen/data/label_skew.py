@@ -1,7 +1,5 @@
 """The partitions of published experiments on embeddings: label skew of all clients, and domains with label skew."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar

@@ -4,8 +4,6 @@ The object keeps its name on the Hub, but not its revision. Loading has left the
 so the commit is the cached one that shares the most weight matrices with the object.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,9 +1,7 @@
 """Custom image data: an .npz file, or one folder per class, optionally within one folder per domain."""
 
-from __future__ import annotations
-
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -29,7 +27,7 @@ from fedgen.data.targets import (
 )
 from fedgen.data.vision.image_decoding import LITTER, ImageInputReader, size_of, stored_images
 from fedgen.data.vision.image_files import ImageFiles
-from fedgen.data.vision.image_folders import ImageFile, Listing, list_images, remarks_on_images
+from fedgen.data.vision.image_folders import ImageFile, Listing, list_images, names_split, remarks_on_images
 from fedgen.errors import SettingError
 from fedgen.files.categories import note_similar_classes
 from fedgen.files.folders import files_below, locate
@@ -58,7 +56,7 @@ class OwnImages(Source):
     of folders of domains, as in photo/dog and sketch/dog, and in splits such as `train` and `test` or `val`.
     Without test images, a fraction is the test set.  Image files are read as a viewer shows them: upright, in their
     colours, transparent pixels on white.  Grey ones among coloured ones get three channels.  Several folders are
-    one client each.
+    one client each, and by default so are the domains.
 
     Raises SettingError that names the file that is no image, or has another size than the first.
     """
@@ -74,6 +72,12 @@ class OwnImages(Source):
 
     def count_clients(self, folder: Path) -> int:
         return 0 if isinstance(self.path, str) else len(self.path)
+
+    def client_folders(self, folder: Path) -> Sequence[str]:
+        if not isinstance(self.path, str) or not is_folder(path := locate(folder, self.path, KEY)):
+            return ()
+        domains = sorted({image.domain for image in self._list_own(path, self._test_folder(folder))[0]})
+        return domains if len(domains) > 1 and not any(map(names_split, domains)) else ()
 
     def names_owners(self, folder: Path) -> bool:
         return isinstance(self.path, str) and has_owner_array(folder, self.path)

@@ -1,7 +1,5 @@
 """The preprocessing of inputs and the decoding of outputs that `preparation.json` stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import import_module
@@ -171,6 +169,11 @@ class Preparation:
         return (*names, *(f"{prefix}{number}" for number in range(len(names), count)))
 
     @property
+    def outer_scaling(self) -> Scalings:
+        """The scaling that the saved model's weights lack."""
+        return Scalings(self.scaling, self.target_scaling)
+
+    @property
     def example_data(self) -> Dataset:
         """Two samples of zeros with the same form, from which the model of an experiment can be made."""
         x = torch.zeros(2, *self.shape, dtype=self.dtype)
@@ -185,7 +188,8 @@ class Preparation:
             y,
             names,
             kind=kind,
-            scaling=self.scaling or self.model_scaling.inputs,
+            scaling=self.model_scaling.after(self.outer_scaling).inputs,
+            shift=self.scaling if self.model_scaling.inputs else None,
             given_y=given,
             given_labels=self.targets.given,
             has_declared_order=self.targets.has_declared_order,
@@ -333,7 +337,8 @@ def _with_class_names(preparation: Preparation, raw: RawSamples, path: Path) -> 
     """Replace the numbers of a Parquet file's `ClassLabel` by its names, and leave out its rows without a label."""
     column, targets = preparation.target, preparation.targets
     names = class_names_in(path, column)
-    if not names or column not in raw.beside or str(MISSING_LABEL) in targets.names:
+    learned_missing_label = str(MISSING_LABEL) in targets.names and str(MISSING_LABEL) not in names
+    if not names or column not in raw.beside or learned_missing_label:
         return raw
     cells = _cells(column, raw.beside, path)
     is_labelled = np.array(cells) != str(MISSING_LABEL)

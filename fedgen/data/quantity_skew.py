@@ -1,7 +1,5 @@
 """Quantity skew: clients hold identically distributed samples in unequal numbers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 

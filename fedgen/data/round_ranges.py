@@ -1,7 +1,5 @@
 """Widens ranges to round bounds, as the exact extremes of data belong to individuals."""
 
-from __future__ import annotations
-
 from math import ceil, floor, log10
 
 DIGITS = 12

@@ -5,8 +5,6 @@ sorted samples. They now count those of the data's file, and a digest of that or
 header. The content stays plain lists, which other programs can read.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

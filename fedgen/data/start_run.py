@@ -1,7 +1,5 @@
 """Reads how the run or export in `model.weights` has encoded, scaled and split its samples."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Mapping
@@ -13,7 +11,6 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader
@@ -33,7 +30,7 @@ _WEIGHTS: ContextVar[str | None] = ContextVar("start_weights", default=None)
 
 def starting_from(weights: str | None) -> AbstractContextManager[object]:
     """Let the data sets that are read in this block find the `earlier_input_reader` of these weights."""
-    return set_within(_WEIGHTS, weights)
+    return _WEIGHTS.set(weights)
 
 
 def earlier_input_reader() -> InputReader | None:
@@ -61,8 +58,9 @@ class WeightsScaling:
     @classmethod
     def of(cls, data: Dataset | Preparation) -> WeightsScaling:
         """Describe the saved model of a run on these data."""
-        outer = Scalings(data.scaling, data.target_scaling).without(data.model_scaling)
-        return cls(data.model_scaling, outer, data.targets.outputs if data.targets.kind == "numbers" else 0)
+        return cls(
+            data.model_scaling, data.outer_scaling, data.targets.outputs if data.targets.kind == "numbers" else 0
+        )
 
     @classmethod
     def read(cls, weights: str | None) -> WeightsScaling:
@@ -90,7 +88,7 @@ class WeightsScaling:
 
     def of_inputs(self, dataset: Dataset) -> Scaling | None:
         """Return the scaling that turns these samples into inputs like the earlier ones; None if there is none."""
-        earlier, own = (self.folded | self.outer).inputs, dataset.scaling
+        earlier, own = self.folded.after(self.outer).inputs, dataset.scaling
         if not earlier or not dataset.x.is_floating_point() or not fits(earlier, dataset.input_shape):
             return None
         if own is None:

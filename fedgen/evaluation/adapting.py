@@ -1,7 +1,5 @@
 """Adapts a loss or metric to the form of a model's outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import cast

@@ -1,7 +1,5 @@
 """The expected calibration error."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

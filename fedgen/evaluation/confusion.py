@@ -1,7 +1,5 @@
 """Metrics of the confusion matrix."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass

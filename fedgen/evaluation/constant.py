@@ -1,18 +1,18 @@
 """The scores that the best constant prediction reaches on a set of targets."""
 
-from __future__ import annotations
-
 from math import exp
 
 import torch
 from torch import Tensor
 
 from fedgen.contracts.targets import Targets
+from fedgen.lazy_samples import map_chunks
 
 
 def class_counts(targets: Targets, y: Tensor) -> Tensor:
     """Count the scored classes, pixels or tokens in y[s, ...], as float64[c]."""
-    return torch.bincount(y[(y >= 0) & (y < targets.classes)], minlength=targets.classes).double()
+    scored = map_chunks(lambda some: some[(some >= 0) & (some < targets.classes)], y)
+    return torch.bincount(scored, minlength=targets.classes).double()
 
 
 def constant_scores(targets: Targets, y: Tensor) -> dict[str, float]:

@@ -1,7 +1,5 @@
 """The factor that gives a loss in the targets' units the gradient of one on standardised targets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

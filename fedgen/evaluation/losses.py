@@ -1,7 +1,5 @@
 """Losses: outputs[b, ...] and targets[b, ...] -> one number a sample, [b]."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

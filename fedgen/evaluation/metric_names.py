@@ -1,7 +1,5 @@
 """Parses and formats the names of metrics, which files, observers and the command line use as text."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import lru_cache

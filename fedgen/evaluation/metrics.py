@@ -1,7 +1,5 @@
 """Metrics that are means over samples, or functions of them: outputs[b, ...], targets[b, ...] -> [b]."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

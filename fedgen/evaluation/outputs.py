@@ -1,7 +1,5 @@
 """Infers what a model's outputs are from examples of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from torch import Tensor

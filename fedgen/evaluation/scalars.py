@@ -3,8 +3,6 @@
 Evaluation passes one value per sample around, so each sample gets the number of its batch or set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """The losses of `torch.nn` and `torch.nn.functional` as losses per sample, whose batch mean is torch's."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -12,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fedgen.basics.annotations import signature_of
 from fedgen.contracts.targets import Targets
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy
@@ -108,7 +107,7 @@ def loss_of(member: Any) -> Any:
     loss: Any = member() if inspect.isclass(member) and member in FUNCTIONS else member
     if type(loss) in FUNCTIONS:
         function = FUNCTIONS[type(loss)]
-        options = {name: getattr(loss, name) for name in inspect.signature(function).parameters if hasattr(loss, name)}
+        options = {name: getattr(loss, name) for name in signature_of(function).parameters if hasattr(loss, name)}
     else:
         function, options = (loss.func, dict(loss.keywords)) if isinstance(loss, partial) else (loss, {})
     if not any(function is known for known in FUNCTIONS.values()):
@@ -118,7 +117,7 @@ def loss_of(member: Any) -> Any:
 
 def with_options(loss: TorchLoss, options: Mapping[str, Any]) -> TorchLoss:
     """Change arguments of a loss of torch, of which lists become tensors. Raises TypeError for unknown ones."""
-    inspect.signature(loss.function).bind(None, None, **options)
+    signature_of(loss.function).bind(None, None, **options)
     given = {key: torch.tensor(value).float() if isinstance(value, list) else value for key, value in options.items()}
     return _torch_loss(loss.function, {**loss.options, "reduction": loss.reduction, **given})
 

@@ -3,8 +3,6 @@
 Records and results keep the user's values. Code that shows metrics takes fractions, so it converts them first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import isfinite

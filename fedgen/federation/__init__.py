@@ -4,8 +4,6 @@ Read `components.py` first, then `federation.py`. They resolve the settings (`de
 build the model (`model/`), try it (`trials/`), and build the method around it (`setup/`). `notes/` has the warnings.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

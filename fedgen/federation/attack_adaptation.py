@@ -1,7 +1,5 @@
 """Adapts an attack to the current global model, as a backdoor does that optimises its trigger."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

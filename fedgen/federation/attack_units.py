@@ -1,7 +1,5 @@
 """Gives an attack class of the user's the table's own numbers, where training uses samples that were scaled once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Replaces the names in `[byzantine]` that only the samples can resolve by the numbers of these clients or classes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedgen.basics.amounts import quote_names

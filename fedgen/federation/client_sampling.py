@@ -7,8 +7,6 @@ A client that is *away* does not train, whereas a *lost* or *late* one fails to 
 and on these arguments. `streams.words` gives integers in the same way.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import cast
 

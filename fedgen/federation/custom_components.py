@@ -1,7 +1,5 @@
 """Finds the custom components that an experiment names."""
 
-from __future__ import annotations
-
 from fedgen import registry
 from fedgen.custom.origin import is_custom, names_custom_code
 from fedgen.settings.experiment import Experiment

@@ -4,8 +4,6 @@ The user's function returns {name: number} for a whole set of samples. It may *d
 `weight`, `leading` and `lower_is_better`. `KEY` is the name of the setting, for messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from math import ceil, inf, isclose, nan
@@ -97,7 +95,7 @@ class CustomEvaluation:
             )
         state = {"model": self._model.initial(components.streams, 0)}
         x, y = (each if part is None else subset(each, part) for each in (dataset.test_x, dataset.test_y))
-        eval_data = EvalData(dataset.x, dataset.y, on_device(x, device), y.to(device))
+        eval_data = EvalData(dataset.x, dataset.y, on_device(x, device), on_device(y, device))
         try:
             with cuda_as_host(training.on_gpu and device == HOST):  # x.cuda() then works without a GPU
                 return self._evaluate_state(state, eval_data)

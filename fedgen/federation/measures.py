@@ -1,7 +1,5 @@
 """Builds the loss and the metrics of an experiment, with the settings of their tables."""
 
-from __future__ import annotations
-
 from functools import partial
 from inspect import isclass
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests whether a custom attack poisons each client's samples independently of the other clients of its block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Decides whether a run's report, results and trackers may show real samples and cells."""
 
-from __future__ import annotations
-
 from fedgen.basics.sharing.public_data import PUBLIC_DATASETS
 from fedgen.settings.experiment import Experiment
 

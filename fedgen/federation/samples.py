@@ -9,8 +9,6 @@ If the model is the user's own, the reader consults an `InputTrial` on how to co
 has to run the module, the cached data set is valid only for that module.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -33,10 +31,9 @@ from fedgen.federation.data.reading import (
 from fedgen.federation.data.standardising import scaling_settings, standardise_data
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial
-from fedgen.files.folders import data_folder
 from fedgen.files.measurements import TAKEN
 from fedgen.lazy_samples import reads_on_demand, stored_bytes, subset, with_padding
-from fedgen.settings.experiment import Experiment, reading_day_for
+from fedgen.settings.experiment import Experiment, data_folder_of, reading_day_for
 
 
 @dataclass(frozen=True)
@@ -51,7 +48,7 @@ class Loaded:
     def of(cls, dataset: Dataset) -> Loaded:
         x = with_padding(dataset.x)
         y = with_padding(dataset.y)
-        return cls(replace(dataset, x=subset(x, slice(-1)), y=y[:-1]), x, y)
+        return cls(replace(dataset, x=subset(x, slice(-1)), y=subset(y, slice(-1))), x, y)
 
     @property
     def dataset_bytes(self) -> int:
@@ -65,7 +62,7 @@ class Loaded:
 
 def _unpickle_loaded(dataset_class: type[Dataset], other_fields: dict[str, object], x: Tensor, y: Tensor) -> Loaded:
     dataset = object.__new__(dataset_class)  # as pickle does: the sender has checked it
-    vars(dataset).update(other_fields, x=subset(x, slice(-1)), y=y[:-1])
+    vars(dataset).update(other_fields, x=subset(x, slice(-1)), y=subset(y, slice(-1)))
     return Loaded(dataset, x, y)
 
 
@@ -149,7 +146,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     data = experiment.data
     settings: dict[str, object] = {
         "dataset": data.dataset.model_dump(),
-        "folders": (str(data_folder(experiment.runtime.data_dir)), registry.search_folders()),
+        "folders": (repr(data_folder_of(experiment)), registry.search_folders()),
         "partition_column": str(data.partition.params.get("by", "")),
         "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision, cache_label()),
         "seed_loading": data.seed_loading,

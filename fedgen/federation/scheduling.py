@@ -1,7 +1,5 @@
 """Connects simulated time and client selection to a federation."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

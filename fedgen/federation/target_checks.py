@@ -4,8 +4,6 @@ Each component declares the *target types* that it supports, such as "classes", 
 the data is `targets.kind`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fedgen import conformity, registry

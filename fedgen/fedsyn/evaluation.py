@@ -4,10 +4,8 @@ The main metric is TSTR (train on synthetic, test on real): the accuracy on real
 learned only from generated ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -22,6 +20,7 @@ from fedgen.fedsyn import exhibits
 from fedgen.generative.gan import is_image
 from fedgen.generative.sampling import Generators, join_generators
 from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying, relative_spread, samples_to_search
+from fedgen.judging.fallback import on_device_or_host
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
@@ -58,24 +57,27 @@ class GeneratorEvaluation:
 
     def compute_metrics(self, generators: Generators, eval_data: EvalData) -> dict[str, float]:
         """Return all metrics and the baselines for the test set, and only TSTR for the validation set."""
+        samples, labels = self.draw_samples(generators, self.evaluator.wanted(len(eval_data.real_y)))
+        return on_device_or_host(partial(self._score, samples, labels, eval_data), self.evaluator.device)
+
+    def _score(self, samples: Tensor, labels: Tensor, eval_data: EvalData, device: torch.device) -> dict[str, float]:
+        evaluator = replace(self.evaluator, device=device)
         classes = self.run_info.targets.outputs
-        real_x = eval_data.real_x
-        real_y = eval_data.real_y
-        samples, labels = self.draw_samples(generators, self.evaluator.wanted(len(real_y)))
         is_test_set = eval_data.first
         if not is_test_set:
-            return self.evaluator.tstr(samples, labels, eval_data.x, eval_data.y, classes).metrics
-        reference = self.evaluator.reference(real_x, real_y, classes)
-        metrics = self.evaluator.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
-        spread = relative_spread(samples, labels, real_x, real_y)
+            return evaluator.tstr(samples, labels, eval_data.x, eval_data.y, classes).metrics
+        real_x, real_y = evaluator.placed(eval_data.real_x, eval_data.real_y)
+        reference = evaluator.reference(real_x, real_y, classes)
+        metrics = evaluator.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
+        spread = relative_spread(samples, labels, eval_data.real_x, eval_data.real_y)
         if spread is not None:
             metrics["spread"] = spread
-        return metrics | self.evaluator.baselines(real_x, real_y, eval_data.x, eval_data.y, classes)
+        return metrics | evaluator.baselines(real_x, real_y, eval_data.x, eval_data.y, classes)
 
     def check_copying(self, generators: Generators, eval_data: EvalData) -> list[str]:
         """Return a note if the generators copy training samples, or if that could not be tested."""
         samples, _ = self.draw_samples(generators, samples_to_search(self.run_info.input_shape))
-        check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
+        check = on_device_or_host(partial(CopyCheck.of, samples, eval_data.real_x, eval_data.x), self.evaluator.device)
         verdict = check if isinstance(check, Verdict) else check.verdict
         if verdict.holds:
             return []
@@ -86,16 +88,14 @@ class GeneratorEvaluation:
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""
         dataset = context.dataset
+        device = self.evaluator.device  # the host, if only workers have GPUs
 
         def draw(labels: Tensor) -> Tensor:
-            if context.on_gpu is None:
-                return generators.draw(self.model, labels, self.seed)
-            samples: Tensor = context.on_gpu(partial(_draw_on_worker, generators, labels, self.seed), {})
-            return samples
+            return self._run_on_device(partial(generators.draw, labels=labels, seed=self.seed), context)
 
         items: list[ReportItem] = [exhibits.describe_exchange(generators.count, broadcast, context)]
         if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
-            items += exhibits.report_membership(generators, context, self.evaluator.blur)
+            items += exhibits.report_membership(generators, context, self.evaluator.blur, device)
         if is_image(dataset.input_shape):
             items.append(exhibits.draw_sample_grid(draw, self.model, dataset, context.shows_real_data))
         if not context.last:
@@ -103,15 +103,41 @@ class GeneratorEvaluation:
         if len(dataset.classes) > 1 and self.evaluator.classifiers:
             labels = generators.labels(self.evaluator.wanted(context.samples), self.seed)
             items.append(exhibits.tabulate_baselines(self.evaluator.classifiers, context))
-            items.append(exhibits.tabulate_classes(self.evaluator, draw(labels), labels, dataset))
+            test = dataset.test_x[:], dataset.test_y, len(dataset.classes)
+            score = partial(_score_classes, self.evaluator, generators, labels, self.seed, test)
+            items.append(exhibits.tabulate_classes(self._run_on_device(score, context), labels, dataset))
         if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
             labels = generators.labels(samples_to_search(dataset.input_shape), self.seed)
-            items += exhibits.report_copying(draw(labels), dataset, context.shows_real_data)
+            items += exhibits.report_copying(draw(labels), dataset, context.shows_real_data, device)
         return items
 
+    def _run_on_device[Result](self, work: Callable[[Model], Result], context: ReportContext) -> Result:
+        """Call work(model) in a process that has the training device."""
+        if context.on_gpu is None:
+            return work(self.model)
+        result: Result = context.on_gpu(partial(_call_with_model, work), {})
+        return result
 
-def _draw_on_worker(generators: Generators, labels: Tensor, seed: int, learner: Learner, _: Tensors) -> Tensor:
-    return generators.draw(learner.model, labels, seed)
+
+def _score_classes(
+    evaluator: SampleEvaluator,
+    generators: Generators,
+    labels: Tensor,
+    seed: int,
+    test: tuple[Tensor, Tensor, int],
+    model: Model,
+) -> Tensors:
+    """Return each classifier's accuracy by class, given the test samples, their labels and the number of classes."""
+    samples = generators.draw(model, labels, seed)
+
+    def score(device: torch.device) -> Tensors:
+        return replace(evaluator, device=device).tstr(samples, labels, *test).per_class
+
+    return on_device_or_host(score, model.device)
+
+
+def _call_with_model[Result](work: Callable[[Model], Result], learner: Learner, _: Tensors) -> Result:
+    return work(learner.model)
 
 
 def collect_honest_generators(

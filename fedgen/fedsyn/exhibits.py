@@ -1,8 +1,7 @@
 """The report items of the methods that train a generator."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from math import isfinite
 
 import torch
@@ -18,8 +17,9 @@ from fedgen.exhibits import Images, ReportItem, Table, Text
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Generators, build_gan
 from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying
-from fedgen.judging.judge import SampleEvaluator
+from fedgen.judging.fallback import on_device_or_host
 from fedgen.judging.membership import audit_generator
+from fedgen.machine.device import HOST
 from fedgen.models.model import Model
 
 SECTION = "Generated samples"
@@ -84,10 +84,9 @@ def draw_sample_grid(draw: Callable[[Tensor], Tensor], model: Model, dataset: Da
     )
 
 
-def tabulate_classes(evaluator: SampleEvaluator, samples: Tensor, labels: Tensor, dataset: Dataset) -> Table:
-    """Tabulate the accuracy per class of classifiers trained on the generated samples."""
+def tabulate_classes(accuracies: Mapping[str, Tensor], labels: Tensor, dataset: Dataset) -> Table:
+    """Tabulate the accuracies {classifier: [classes]} of classifiers trained on generated samples with these labels."""
     class_count = len(dataset.classes)
-    accuracies = evaluator.tstr(samples, labels, dataset.test_x, dataset.test_y, class_count).per_class
     # A class without test samples has the accuracy NaN. A value above 1 makes it come last.
     worst_accuracy = torch.stack(list(accuracies.values())).nan_to_num(2).min(0).values
     test_counts = torch.bincount(dataset.test_y, minlength=class_count).tolist()
@@ -124,9 +123,11 @@ def tabulate_baselines(classifiers: Sequence[str], context: ReportContext) -> Ta
     )
 
 
-def report_copying(samples: Tensor, dataset: Dataset, shows_real: bool) -> list[ReportItem]:
+def report_copying(
+    samples: Tensor, dataset: Dataset, shows_real: bool, device: torch.device = HOST
+) -> list[ReportItem]:
     """Compare generated and held-out samples by their nearest training samples. `shows_real` adds the closest pairs."""
-    check = CopyCheck.of(samples, dataset.x[:], dataset.test_x)
+    check = on_device_or_host(partial(CopyCheck.of, samples, dataset.x[:], dataset.test_x), device)
     if isinstance(check, Verdict):  # the samples could not be compared
         return [_describe_verdict(check)]
     items: list[ReportItem] = [_describe_verdict(check.verdict), _tabulate_distances(check)]
@@ -172,9 +173,12 @@ def _show_closest_pairs(check: CopyCheck, scaling: Scaling | None) -> Images:
     return Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)
 
 
-def report_membership(generators: Generators, context: ReportContext, blur: float) -> list[ReportItem]:
+def report_membership(
+    generators: Generators, context: ReportContext, blur: float, device: torch.device
+) -> list[ReportItem]:
     """State whether the generator's class statistics identify training samples; nothing if it holds none."""
-    audit = audit_generator(generators.constants, context.dataset, context.training, blur)
+    run_audit = partial(audit_generator, generators.constants, context.dataset, context.training, blur)
+    audit = on_device_or_host(run_audit, device)
     if audit is None:
         return []
     return [Text("generated-membership", "Membership audit", audit.summary, section=SECTION)]

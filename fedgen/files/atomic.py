@@ -1,7 +1,5 @@
 """Atomic writes, with one error type for every failure of the file system."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

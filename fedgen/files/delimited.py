@@ -1,7 +1,5 @@
 """Reads CSV and other delimited text files, inferring the separator."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re
@@ -46,6 +44,14 @@ MOST_KNOWN = 1 << 20
 
 SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[^\S\r\n]*(?=[\r\n]|$)', re.IGNORECASE)
 """The line that declares the separator to Excel."""
+
+LIBSVM_LINES = 200
+"""The number of lines by which the format of LIBSVM is recognised."""
+
+LIBSVM_NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
+LIBSVM_ROW = re.compile(rf"{LIBSVM_NUMBER}(?:,{LIBSVM_NUMBER})*(?:\s+qid:\d+)?(?P<pairs>(?:\s+\d+:{LIBSVM_NUMBER})*)")
+CLOCK_TIME = re.compile(r"([01]?\d|2[0-4]):[0-5]\d")
+DURATION = re.compile(r"\d\d?:[0-5]\d(\.\d+)?")
 
 
 def rows_of(
@@ -471,3 +477,36 @@ def _units(rows: Sequence[Row]) -> dict[int, str]:
     if texts and (len({*units.values()}) < 2 or any(first[place] in below[place] for place in texts)):
         return {}
     return units if not texts or all(re.search(r"[^\W\d_]|%", unit) for unit in units.values()) else {}
+
+
+def refuse_libsvm(text: str, path: Path) -> None:
+    if is_libsvm(text):
+        raise SettingError(
+            f"{path} has the format of LIBSVM (label index:value ...), and is no table; read it with scikit-learn's "
+            "load_svmlight_file, and pass the dense arrays as data, or save them as CSV"
+        )
+
+
+def is_libsvm(text: str) -> bool:
+    """Return whether every line is a label with pairs index:value, which are neither times nor ratios.
+
+    >>> is_libsvm("+1 3:1 7:0.5\\n-1 2:1"), is_libsvm("1 9:30 12:45\\n0 8:15 17:00"), is_libsvm("1 4:3\\n0 16:9")
+    (True, False, False)
+    """
+    lines = (line[0].partition("#")[0].strip() for line in re.finditer(r"[^\r\n]+", text))
+    rows = []
+    for line in islice(filter(None, lines), LIBSVM_LINES):
+        if (row := LIBSVM_ROW.fullmatch(line)) is None:
+            return False
+        rows.append(row["pairs"].split())
+    indices = {tuple(int(pair.partition(":")[0]) for pair in pairs) for pairs in rows}
+    if any(first >= second for each in indices for first, second in pairwise(each)):
+        return False
+    widths = {len(each) for each in indices}
+    widest, cells = max(widths, default=0), [pair for pairs in rows for pair in pairs]
+    if widest < 2 or all(map(CLOCK_TIME.fullmatch, cells)):
+        return False
+    if indices in ({tuple(range(widest))}, {tuple(range(1, widest + 1))}):  # every line has all features
+        return True
+    # Two columns of ratios may ascend by chance.
+    return widths != {2} and not all(map(DURATION.fullmatch, cells))

@@ -1,7 +1,5 @@
 """A persistent key-value cache in SQLite, shared between processes."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import weakref

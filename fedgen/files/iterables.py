@@ -1,7 +1,5 @@
 """Reads data sets that can only be iterated into lists, up to a limit of memory, as a stream may have no end."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,7 +9,6 @@ from dataclasses import dataclass
 from math import prod
 from typing import Any
 
-from fedgen.basics.context_variables import set_within
 from fedgen.errors import SettingError
 from fedgen.files.progress import EVERY, report_reading
 
@@ -37,7 +34,7 @@ _BUDGET: ContextVar[_Budget | None] = ContextVar("budget", default=None)
 @contextmanager
 def limiting_streams(limit_mb: float) -> Iterator[None]:
     """Limit the memory of all samples that `read_stream` returns inside the block."""
-    with set_within(_BUDGET, _Budget(limit_mb)):
+    with _BUDGET.set(_Budget(limit_mb)):
         yield
 
 

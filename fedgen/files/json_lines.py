@@ -1,7 +1,5 @@
 """Reads records from JSON Lines files, optionally gzipped."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

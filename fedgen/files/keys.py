@@ -1,7 +1,5 @@
 """Dotted keys, such as `training.optimizer.lr`, in nested tables; no function changes the tables that it gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Paths that users give: refuses URLs, and keeps relative ones valid after a change of the working directory."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

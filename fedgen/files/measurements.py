@@ -3,8 +3,6 @@
 A key names everything that a result depends on, so no entry is ever out of date.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterable

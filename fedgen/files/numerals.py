@@ -1,7 +1,5 @@
 """Numbers as people and spreadsheets write them: with a decimal comma, in groups of three digits, or with a unit."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A store of arrays for the life of the process, in memory up to a limit and then on disk."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field

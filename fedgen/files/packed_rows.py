@@ -1,7 +1,5 @@
 """Compact storage of table cells without a Python object each, whose memory would never be released."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import overload

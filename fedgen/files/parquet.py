@@ -1,7 +1,5 @@
 """Reads Parquet files as rows of text cells."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

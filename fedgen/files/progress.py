@@ -1,7 +1,5 @@
 """Progress reports before a run, such as how much of a long file has been read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

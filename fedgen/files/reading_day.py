@@ -1,13 +1,9 @@
 """The day on which tables are read, which decides the century of two-digit years."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import date
-
-from fedgen.basics.context_variables import set_within
 
 _DAY = ContextVar("reading_day", default="")
 
@@ -21,5 +17,5 @@ def reading_day() -> date:
 @contextmanager
 def reading_on(day: str) -> Iterator[None]:
     """Read tables as on a day such as "2026-12-31". An empty text changes nothing."""
-    with set_within(_DAY, day or _DAY.get()):
+    with _DAY.set(day or _DAY.get()):
         yield

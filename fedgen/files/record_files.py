@@ -1,7 +1,5 @@
 """Reads records, whose values may be nested, from JSON Lines, JSON, CSV, Excel and Parquet files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recognises the splits of a data set by the names of its files and folders."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Reads safetensors files, and tells a file that cannot be read now from a damaged or missing one."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

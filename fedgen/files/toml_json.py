@@ -1,7 +1,5 @@
 """Reads TOML and JSON, tolerating pasted typographic quotes and spaces, and writes both."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Values of Python, numpy, torch and pandas as the cells that a file would have."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """Reads sheets of Excel workbooks as rows of text cells."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -73,7 +71,7 @@ def sheet_rows(path: Path, blank_rows: bool = False) -> Sheet:
                 rows.append((number, cells))
             elif blank_rows:
                 rows.append((number, cells))
-        _check_computed(book, sheet, file)
+        _check_computed(sheet, file)
     width = max((len(cells) for _, cells in rows), default=0)  # empty cells at the end of a row are not stored
     return Sheet([(number, cells + [""] * (width - len(cells))) for number, cells in rows[:last]], remark, fractions)
 
@@ -222,7 +220,7 @@ UNCOMPUTED = re.compile(rb'<c r="([A-Z]+[0-9]+)"(?: s="[0-9]+")?><f[^>]*(?:/>|>[
 """A formula without its value; an empty text, which is one, has the type "str"."""
 
 
-def _check_computed(book: Any, sheet: Any, file: Path) -> None:
+def _check_computed(sheet: Any, file: Path) -> None:
     """Reject formulas without a cached value, whose cells would be read as empty."""
     with sheet._get_source() as source:
         left = b""

@@ -1,7 +1,5 @@
 """The interfaces of a GAN's components: networks, objective and augmentation."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import ClassVar, NamedTuple, Protocol, runtime_checkable

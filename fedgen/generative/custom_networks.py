@@ -1,8 +1,5 @@
 """Adapts the ordinary modules of `model.generator` and `model.discriminator` to the interfaces of a GAN."""
 
-from __future__ import annotations
-
-import inspect
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -14,6 +11,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.annotations import signature_of
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.torchscript import refuse_compiled
@@ -173,7 +171,7 @@ def _build(key: str, choice: Choice) -> nn.Module:
 
 def _label_forms(module: nn.Module, classes: int) -> Iterator[LabelForm]:
     """Yield the forms in which the second parameter of `forward` may take the labels."""
-    parameters = inspect.signature(module.forward).parameters.values()
+    parameters = signature_of(module.forward).parameters.values()
     positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     second = positional[1] if len(positional) > 1 else None
     is_required = second is not None and second.default is second.empty

@@ -1,7 +1,5 @@
 """Generates more samples than are wanted, and keeps those that the clients' discriminators find most realistic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self

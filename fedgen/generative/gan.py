@@ -1,7 +1,5 @@
 """A generator and a discriminator as one module with alternating updates, and their layers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -1,7 +1,5 @@
 """Generators that start from one Gaussian per class, and the buffers in which they hold its statistics."""
 
-from __future__ import annotations
-
 from math import prod
 
 import torch

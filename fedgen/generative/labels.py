@@ -1,7 +1,5 @@
 """The labels for which samples are generated: drawn from a distribution, or as the user asks for them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, SupportsIndex

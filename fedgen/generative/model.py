@@ -1,11 +1,9 @@
 """The model "gan": a generator and a discriminator from an experiment file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -44,7 +42,8 @@ class GanModel:
         NoEffect(
             ("output",),
             ", as {generator} has its own last activation",
-            when=lambda values: values["generator"] and values["output"] != "linear",
+            # Runs store "unit" for such a generator, so only "symmetric" is certainly the user's.
+            when=lambda values: values["generator"] and values["output"] == "symmetric",
         ),
     )
     generator: Annotated[
@@ -83,8 +82,12 @@ class GanModel:
         Field(description="dimension of the latent vector, or the shape in which `generator` takes it"),
     ] = 64
     output: Annotated[
-        Output, Field(description="range of the samples: unit is 0 to 1, symmetric is -1 to 1, linear is unbounded")
-    ] = "unit"
+        Output | Literal["auto"],
+        Field(
+            description="range of the samples: unit is 0 to 1, symmetric is -1 to 1, linear is unbounded; auto: linear "
+            "for tables and samples beyond 0 to 1, else unit"
+        ),
+    ] = "auto"
 
     diversity: Annotated[
         float,
@@ -103,7 +106,8 @@ class GanModel:
         objective: Objective = build_nested("objective", self.objective)
         augmentations = tuple(build_nested("augmentation", each) for each in self.augment)
         variations = tuple(build_nested("augmentation", each) for each in self.vary)
-        form = SampleForm(latent, input_shape, "linear" if is_plain else self.output, variations)
+        output = "unit" if self.output == "auto" else self.output  # before a run has resolved it
+        form = SampleForm(latent, input_shape, "linear" if is_plain else output, variations)
         design = Design(objective, augmentations, outputs, form, self.diversity)
         if is_plain and objective.conditional and not is_custom(objective):
             raise SettingError(

@@ -1,7 +1,5 @@
 """Prepares the tensors of a network for sampling: loads its weights, and measures its running statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

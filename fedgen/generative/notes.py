@@ -1,7 +1,5 @@
 """Notes on custom networks of a GAN whose last activation or labels do not fit the experiment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

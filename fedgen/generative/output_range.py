@@ -1,7 +1,5 @@
 """Finds out whether a network ends in a sigmoid or a tanh, whichever layer or function computes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

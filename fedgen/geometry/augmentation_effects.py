@@ -1,7 +1,5 @@
 """Measures the effect of augmentation on counts, distances and covariances, for the report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import combinations_with_replacement

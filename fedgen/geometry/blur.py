@@ -11,8 +11,6 @@ This predicts the risk of an average sample of a Gaussian class. It is not diffe
 and the size of the noise depends on the data.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,6 +22,7 @@ from torch import Tensor
 from fedgen.geometry.frequencies import CosineBasis
 from fedgen.geometry.shapes import NEGLIGIBLE, Geometry, geometry_of
 from fedgen.geometry.statistics import Scatter, Statistics
+from fedgen.machine.device import on_host
 
 FREQUENCIES = 400
 """The number of cosine coefficients, those with the most variance, in which covariances are estimated."""
@@ -38,23 +37,25 @@ LEAST_NOISE = 0.01
 def blurred_geometry(statistics: Statistics, shape: tuple[int, ...], rank: int, strength: float) -> Geometry:
     """Return blurred means and `rank` principal axes of each class of images of this shape, with zeros for empty ones.
 
-    The statistics are on the host, and `strength` is positive. Equal arguments give equal results.
+    The counts are on the host, the other statistics on any device, and `strength` is positive. Equal arguments on
+    one kind of device give equal results.
     """
     labels = statistics.counts.nonzero()[:, 0].tolist()
     counts = statistics.counts[labels]
-    weights = counts / counts.sum()
+    device = statistics.means.device
+    weights = (counts / counts.sum()).to(device)
     scatters = [statistics.scatter(label) for label in labels]
     if not any(scatter.trace > 0 for scatter in scatters):  # there is no variance by which to measure noise
         return geometry_of(statistics, rank=rank, size=rank)
     noise = SecretNoise(statistics, strength)
     spectrum = Spectrum.of(scatters, float(counts.sum()), CosineBasis(shape))
 
-    means = torch.zeros(statistics.classes, statistics.features)
+    means = torch.zeros(statistics.classes, statistics.features, device=device)
     means[labels] = _blur_means(statistics.means[labels], counts, weights, spectrum, noise).float()
 
     within = sum(map(spectrum.project, scatters), torch.zeros(()))
     common = _blur_common_covariance(within / counts.sum(), float(counts.sum()), spectrum, noise)
-    axes = torch.zeros(statistics.classes, rank, statistics.features)
+    axes = torch.zeros(statistics.classes, rank, statistics.features, device=device)
     for label, scatter, count in zip(labels, scatters, counts.tolist(), strict=True):
         covariance = _blur_class_covariance(spectrum.project(scatter) / count, count, common, rank, noise)
         own_axes = spectrum.principal_axes(covariance, rank)
@@ -76,12 +77,13 @@ class SecretNoise:
             tensors += [scatter.rows, torch.tensor([scatter.isotropic], dtype=torch.float64)]
             tensors += [] if scatter.matrix is None else [scatter.matrix]
         for tensor in tensors:
-            digest.update(tensor.numpy().tobytes())
+            digest.update(on_host(tensor).numpy().tobytes())
         self._random = np.random.default_rng(int.from_bytes(digest.digest()))  # torch would keep 32 bits of the seed
-        self._strength = strength
+        self._strength, self._device = strength, statistics.means.device
 
     def variance_for(self, variances: Tensor, count: float, share: float) -> float:
         """Return the least s^2 at which statistics with these v[k] add at most share / strength to mu^2."""
+        variances = on_host(variances)  # every step of the search reads a number
         budget = share / self._strength
         low = LEAST_NOISE * float(variances.mean()) / count
         high = max(low, float(variances.sum()) / count**2 / budget)  # enough even without sampling variance
@@ -93,12 +95,12 @@ class SecretNoise:
 
     def variance_for_covariance(self, covariance: Tensor, count: float, share: float) -> float:
         """Return that s^2 for covariance[k, k]. In its eigenbasis, entry (i, j) has v = value_i value_j."""
-        values = torch.linalg.eigvalsh(covariance).clamp_min(0)
+        values = on_host(torch.linalg.eigvalsh(covariance)).clamp_min(0)
         row, column = torch.triu_indices(len(values), len(values))
         return self.variance_for(values[row] * values[column], count, share)
 
     def normal(self, rows: int, columns: int) -> Tensor:
-        return torch.from_numpy(self._random.standard_normal((rows, columns)))
+        return torch.from_numpy(self._random.standard_normal((rows, columns))).to(self._device)
 
     def symmetric(self, size: int) -> Tensor:
         """Draw a symmetric matrix with variance 1 off its diagonal. Rotations leave its distribution unchanged."""
@@ -128,7 +130,7 @@ class Spectrum:
 
     @classmethod
     def of(cls, scatters: Sequence[Scatter], count: float, basis: CosineBasis) -> Spectrum:
-        power = torch.zeros(scatters[0].size, dtype=torch.float64)
+        power = scatters[0].rows.new_zeros(scatters[0].size, dtype=torch.float64)
         for scatter in scatters:
             power += basis.coefficients(scatter.rows).square().sum(0) + scatter.isotropic
             if scatter.matrix is not None:
@@ -165,7 +167,7 @@ class Spectrum:
 def _blur_means(means: Tensor, counts: Tensor, weights: Tensor, spectrum: Spectrum, noise: SecretNoise) -> Tensor:
     """Add noise to means[C, d]. Then shrink them towards their centre, and that towards 0, by Wiener filters."""
     variances = [[noise.variance_for(spectrum.variances, count, MEANS_SHARE)] for count in counts.tolist()]
-    noise_variances = torch.tensor(variances, dtype=torch.float64)
+    noise_variances = torch.tensor(variances, dtype=torch.float64).to(means.device)
     noisy = spectrum.coordinates(means) + noise_variances.sqrt() * noise.normal(*means.shape)
 
     centre, centre_noise = weights @ noisy, weights.square() @ noise_variances

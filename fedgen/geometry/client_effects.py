@@ -9,8 +9,6 @@ to the means of K clients and C classes. The three effects have unknown variance
 clients do not differ, the variance of their effects vanishes, and the pool hardly changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """The discrete cosine transform of flattened images, in which natural images have nearly uncorrelated values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import pi, prod
 
@@ -32,8 +30,8 @@ class CosineBasis:
         colour, *frequencies = torch.unravel_index(torch.arange(len(values)), self.shape)
         radius = sum((each.square() for each in frequencies), torch.zeros(len(values))).sqrt().round().long()
         _, band, sizes = (radius * self.shape[0] + colour).unique(return_inverse=True, return_counts=True)
-        means: Tensor = band.bincount(values) / sizes
-        return means[band]
+        means: Tensor = band.bincount(values.cpu()) / sizes  # a GPU has no deterministic kernel for that
+        return means[band].to(values.device)
 
     def _along_axes(self, rows: Tensor, matrices: list[Tensor]) -> Tensor:
         """Multiply each axis by its matrix[new, old]."""

@@ -1,7 +1,5 @@
 """Linear heads in closed form, from pooled statistics alone: the same for every partition, with no rounds at all."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import reduce
 from typing import Literal

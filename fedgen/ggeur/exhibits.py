@@ -3,8 +3,6 @@
 The shape of a class is its covariance. `fedgen.geometry.augmentation_effects` computes the numbers that are shown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import isfinite

@@ -1,6 +1,7 @@
-"""Classifiers that evaluate synthetic samples by training on them, and their scores."""
+"""Classifiers that evaluate synthetic samples by training on them, and their scores.
 
-from __future__ import annotations
+They compute on the device of the samples, and start from the same weights and batches on every device.
+"""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, one_hot
 
 from fedgen.judging.cache import ResultCache
+from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.machine.products import linear
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.builtin.logistic_mlp_cnn import Cnn, Mlp
@@ -36,7 +38,8 @@ class Scores:
 
     @classmethod
     def of(cls, predicted: Tensor, y: Tensor, classes: int) -> Scores:
-        """Score predicted[s] against y[s]; all NaN without samples."""
+        """Score predicted[s] against y[s]; all NaN without samples. The scores are on the host."""
+        predicted, y = on_host(predicted), on_host(y)
         right = predicted == y
         hits, counts = (torch.bincount(each, minlength=classes).double() for each in (y[right], y))
         return cls(float(right.double().mean()), hits / counts)
@@ -124,7 +127,7 @@ class _Objective:
     penalty: float
 
     def parts(self, flat: Array) -> tuple[Tensor, Tensor]:
-        whole = torch.from_numpy(flat).to(self.z.dtype).view(self.classes, -1)
+        whole = to_device_of(flat, self.z).to(self.z.dtype).view(self.classes, -1)
         return whole[:, :-1], whole[:, -1]
 
     def __call__(self, flat: Array) -> tuple[float, Array]:
@@ -132,11 +135,11 @@ class _Objective:
         log = torch.addmm(bias, self.z, weight.mT).log_softmax(1)
         loss = -log.gather(1, self.y[:, None]).mean(dtype=torch.float64)
         errors = log.exp_()
-        errors[torch.arange(len(errors)), self.y] -= 1
+        errors[torch.arange(len(errors), device=errors.device), self.y] -= 1
         errors /= len(errors)
         gradients = torch.cat([torch.addmm(weight, errors.mT, self.z, beta=self.penalty), errors.sum(0)[:, None]], 1)
         value = loss + self.penalty / 2 * weight.double().square().sum()
-        return float(value), gradients.double().numpy().ravel()
+        return float(value), on_host(gradients).double().numpy().ravel()
 
 
 CELLS = 1 << 22
@@ -220,13 +223,13 @@ class Fitted:
 
 
 class MaxPooling(nn.Module):
-    """2 x 2 max pooling with torch's results and gradients, but faster if the maps are not channels-last.
+    """2 x 2 max pooling with torch's results and gradients, but faster on a CPU if the maps are not channels-last.
 
     The convolutions of images with one channel give such maps, and would round differently in the other format.
     """
 
     def forward(self, x: Tensor) -> Tensor:
-        if not x.is_contiguous():
+        if x.device != HOST or not x.is_contiguous():
             return max_pool2d(x, 2)
         if not x.requires_grad:  # no indices are needed
             rows = torch.maximum(x[:, :, :-1:2], x[:, :, 1::2])
@@ -266,6 +269,7 @@ class NetworkClassifier(Classifier):
             module = network.module(shape, classes)
         assert isinstance(module, nn.Sequential)
         module = nn.Sequential(*(MaxPooling() if type(each) is nn.MaxPool2d else each for each in module))
+        module.to(x.device)
         if classes > 1:  # else every gradient is zero
             self._train(module, to_channels_last(scaling(x)), y, seed)
         return Fitted(scaling, module, self.largest_side)
@@ -278,7 +282,7 @@ class NetworkClassifier(Classifier):
             parameter.data = view.view_as(parameter)
         adam = Adam(lr=self.lr)
         state = adam.state(row)
-        for step, batch in enumerate(self._batches(len(x), seed)):
+        for step, batch in enumerate(to_device_of(self._batches(len(x), seed), x)):
             with torch.enable_grad():
                 gradients = torch.autograd.grad(cross_entropy(module(x[batch]), y[batch]), parameters)
             whole = torch.cat([tensor.flatten() for tensor in gradients])[None]

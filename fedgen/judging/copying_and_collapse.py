@@ -1,7 +1,5 @@
 """Tests for two faults of a generator: it copies training samples, or it has collapsed to a few samples."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import prod, sqrt
 
@@ -12,6 +10,7 @@ from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.verdict import Verdict
 from fedgen.judging.baselines import Neighbours
 from fedgen.judging.judge import subsample
+from fedgen.machine.device import HOST, on_host
 
 SEARCHED = 1000
 """The largest number of generated, and of held-out, samples whose nearest training samples are searched."""
@@ -49,18 +48,26 @@ class CopyCheck:
     close: float
 
     @classmethod
-    def of(cls, samples: Tensor, training: Tensor, held_out: Tensor) -> CopyCheck | Verdict:
-        """Search the neighbours of samples[t, ...] and held_out[h, ...], or return why that would show nothing."""
+    def of(
+        cls, samples: Tensor, training: Tensor, held_out: Tensor, device: torch.device = HOST
+    ) -> CopyCheck | Verdict:
+        """Search the neighbours of samples[t, ...] and held_out[h, ...], or return why that would show nothing.
+
+        The search runs on the `device`.
+        """
         samples = subsample(samples[samples.flatten(1).isfinite().all(1)], SEARCHED)
-        distinct = is_first(fingerprints(training))
-        training = training if distinct.all() else training[distinct]
+        searched = training.to(device)
+        distinct = on_host(is_first(fingerprints(searched)))
+        if not distinct.all():
+            training = training[distinct]
+            searched = training.to(device)
         if len(training) < 2:
             return Verdict("untested", "all training samples are identical")
         if min(len(samples), len(held_out)) < FEWEST:
             return Verdict("untested", f"that needs {FEWEST} finite generated samples and {FEWEST} test samples")
-        others = Neighbours.of(subsample(held_out, SEARCHED)[:], training)
+        others = Neighbours.of(subsample(held_out, SEARCHED)[:], searched)
         close = CLOSE * float(others.distances[:, 0].quantile(0.9))
-        return cls(samples, training, Neighbours.of(samples, training), others, close)
+        return cls(samples, training, Neighbours.of(samples, searched), others, close)
 
     @property
     def verdict(self) -> Verdict:

@@ -1,7 +1,5 @@
 """Distances between two sets of features: precision, recall, density, coverage, Frechet distance and KID."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch
@@ -48,7 +46,7 @@ def overlap(real: Balls, fake: Balls) -> dict[str, float]:
     centre = real.points.mean(0)
     others = fake.points - centre
     sizes = others.square().sum(1)
-    holders = torch.zeros(len(others), dtype=torch.float64)
+    holders = others.new_zeros(len(others))
     recalled, covered = 0, 0
     block_radii = blocks(real.radii, len(others))
     for block, radii in zip(blocks(real.points - centre, len(others)), block_radii, strict=True):

@@ -1,7 +1,5 @@
 """The features of images in a pretrained or custom encoder, for distances between synthetic and real data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch
@@ -13,7 +11,7 @@ from fedgen.custom.analysis.variable_hashes import variables_read_by
 from fedgen.data.embedded.custom_encoder import embed, join_batches
 from fedgen.data.embedded.embeddings import encoder_of, module_of
 from fedgen.errors import SettingError
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, on_host
 from fedgen.settings.choice import Choice
 
 BATCH_SIZE = 16
@@ -24,7 +22,7 @@ class ImageEmbedding:
     """Encodes images x[s, c, h, w] as float64[s, f], after undoing `scaling` and mapping low .. high to 0 .. 1.
 
     A custom encoder also takes other samples, in the data's units. The module computes on the `device`, and the
-    samples and their features are on the host.
+    features are on that of the samples.
     """
 
     module: nn.Module
@@ -39,20 +37,20 @@ class ImageEmbedding:
         if real.dim() != 4 and ":" not in encoder.name:
             shape = list(real.shape[1:])
             raise SettingError(f"encoder {encoder.name!r} embeds images, and a sample has shape {shape}; leave it out")
-        pixels = real if scaling is None else scaling.restored(real)
+        pixels = real if scaling is None else scaling.on(real.device).restored(real)
         low, high = min(0.0, float(pixels.min())), max(1.0, float(pixels.max()))
-        module = module_of(encoder_of(encoder.name, encoder.params), lambda: (pixels - low) / (high - low))
+        module = module_of(encoder_of(encoder.name, encoder.params), lambda: (on_host(pixels) - low) / (high - low))
         return cls(module.to(device), scaling, low, high, device)
 
     def __call__(self, x: Tensor) -> Tensor:
         if not len(x):  # which encoders cannot take
             return self(x.new_zeros(1, *x.shape[1:]))[:0]
-        pixels = x if self.scaling is None else self.scaling.restored(x)
+        pixels = x if self.scaling is None else self.scaling.on(x.device).restored(x)
         if x.dim() == 4:
             pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
         with torch.no_grad():
-            batches = (embed(self.module, each.to(self.device)).flatten(1).cpu() for each in pixels.split(BATCH_SIZE))
-            return join_batches(batches, len(pixels)).double()
+            batches = (embed(self.module, each.to(self.device)).flatten(1) for each in pixels.split(BATCH_SIZE))
+            return join_batches(batches, len(pixels)).to(x.device, torch.float64)
 
 
 def code_of(encoder: Choice | None) -> object:

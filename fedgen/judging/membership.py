@@ -5,8 +5,6 @@ their span than that of another sample of the class. Against blurred statistics,
 audit runs both attacks, and reports the one with the higher AUC.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from math import sqrt
@@ -22,6 +20,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.judging.baselines import Gaussians, Neighbours, fit_gaussians, leading_axes
 from fedgen.judging.reference_attack import ReferenceAttack
 from fedgen.judging.roc import WIDEST, Chance, estimate_auc, true_positive_rate
+from fedgen.machine.device import HOST, on_host
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
@@ -73,17 +72,20 @@ class MembershipAudit:
         return {**asdict(self), "summary": self.summary}
 
 
-def audit_generator(constants: Tensors, dataset: Dataset, training: Tensor, blur: float) -> MembershipAudit | None:
+def audit_generator(
+    constants: Tensors, dataset: Dataset, training: Tensor, blur: float, device: torch.device = HOST
+) -> MembershipAudit | None:
     """Audit a generator by its shared buffers, or return None if they hold no class statistics.
 
     training int64[s] has the positions in the data set of the samples that participants hold, and `blur` is the
-    strength with which the statistics were blurred.
+    strength with which the statistics were blurred. The attacks run on the `device`, and a GPU gives them other random
+    numbers than the host.
     """
     if "generator.axes" not in constants:
         return None
     if not len(training):
         return _untested("the training samples stay at the sites; audit a simulation of the experiment")
-    means, axes = (constants[f"generator.{name}"].cpu().float() for name in ("means", "axes"))
+    means, axes = (constants[f"generator.{name}"].to(device, torch.float32) for name in ("means", "axes"))
     members, others = (dataset.x[training], dataset.y[training]), (dataset.test_x[:], dataset.test_y)
     return audit_statistics(means, axes, members, others, dataset.classes, blur)
 
@@ -122,15 +124,18 @@ def audit_statistics(
     classes: Sequence[str],
     blur: float = 0.0,
 ) -> MembershipAudit:
-    """Attack means[C, d] and axes[C, r, d] with this `blur`, to tell the labelled samples `members` from `others`."""
+    """Attack means[C, d] and axes[C, r, d] with this `blur`, to tell the labelled samples `members` from `others`.
+
+    The attacks run on the device of the means.
+    """
     if not (means.isfinite().all() and axes.isfinite().all()):
         return _untested("they are not finite")
 
     # 1. Score equally many members and non-members. The fixed seed makes the audit repeatable.
     with isolated_rng():
         seed_rng(0)
-        x, y = _distinct(*members)
-        other_x, other_y = _distinct(*others, without=x)
+        x, y = _distinct(*members, means.device)
+        other_x, other_y = _distinct(*others, means.device, without=x)
         if len(other_y) < FEWEST:
             return _untested(f"that needs {FEWEST} test samples that are not training samples, and got {len(other_y)}")
         detail = _score_detail(means, axes, x, y, other_x[:COMPARED], other_y[:COMPARED])
@@ -182,13 +187,13 @@ def _untested(reason: str) -> MembershipAudit:
     return MembershipAudit(Verdict("untested", reason))
 
 
-def _distinct(x: Tensor, y: Tensor, without: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """Return the distinct samples that are not in `without`, as shuffled rows x[s, d] and y[s] on the host."""
-    x = x.flatten(1).cpu().float()
+def _distinct(x: Tensor, y: Tensor, device: torch.device, without: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """Return the distinct samples that are not in `without`, as shuffled rows x[s, d] and y[s] on the device."""
+    x = x.flatten(1).to(device, torch.float32)
     keys = fingerprints(x)
     kept = is_first(keys) if without is None else is_first(keys) & ~torch.isin(keys, fingerprints(without))
     places = kept.nonzero()[torch.randperm(int(kept.sum())), 0]
-    return x[places], y.cpu()[places]
+    return x[places], y.to(device)[places]
 
 
 def _candidates(x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor, half: int) -> Iterator[tuple[int, Tensor]]:
@@ -200,7 +205,7 @@ def _candidates(x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor, half: in
 
 
 def _join_halves(scores: dict[int, list[Tensor]], inflation: float = 1.0) -> AttackScores:
-    return AttackScores({label: torch.cat(halves, 1) for label, halves in sorted(scores.items())}, inflation)
+    return AttackScores({label: on_host(torch.cat(halves, 1)) for label, halves in sorted(scores.items())}, inflation)
 
 
 def _score_by_reference(
@@ -261,8 +266,8 @@ class FineDetail:
 
 def _share_outside(x: Tensor, axes: Tensor) -> Tensor:
     """Return the share [...] of the squared norm of x[..., d] outside the span of axes[r, d], which may have zeros."""
-    _, values, basis = torch.linalg.svd(axes, full_matrices=False)
-    inside: Tensor = normalize(x, dim=-1) @ basis[values > 1e-5 * values[0]].mT
+    _, values, basis = torch.linalg.svd(on_host(axes), full_matrices=False)  # a GPU's may not converge with zeros
+    inside: Tensor = normalize(x, dim=-1) @ basis[values > 1e-5 * values[0]].to(x.device).mT
     return 1 - inside.square().sum(-1)
 
 

@@ -4,8 +4,6 @@ The attacker fits reference Gaussians to these, and blurs them as the released o
 released mean towards itself, and has added variance along its own direction, compared with the reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

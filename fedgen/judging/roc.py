@@ -1,7 +1,5 @@
 """The ROC curve of an attack's scores: its area and its true positive rate, with confidence bounds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import sqrt
 

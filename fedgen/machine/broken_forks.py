@@ -1,7 +1,5 @@
 """Remembers that forks of this process have failed at work that the process itself can do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 CAUSE = "a fork lacks the threads of a library or thread pool that this process has used"

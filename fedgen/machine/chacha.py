@@ -5,8 +5,6 @@ torch's own generators are predictable, and the system's bits would have to be d
 Source: Y. Nir, A. Langley, ChaCha20 and Poly1305 for IETF protocols, RFC 8439, section 2.3.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Keeps trials away from `torch.compile`, which compiles a function only eight times, and remembers its failures."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -10,8 +8,6 @@ from threading import Lock
 
 import torch
 from torch import nn
-
-from fedgen.basics.context_variables import set_within
 
 _WAITING_BLOCK: ContextVar[ExitStack | None] = ContextVar("waiting_block", default=None)
 """The innermost block of `without_compilation`, if torch's compiler has not been imported yet."""
@@ -45,7 +41,7 @@ _EAGER_STANCE = _EagerStance()
 def without_compilation() -> Iterator[None]:
     """Run compiled code eagerly. The compiler is not imported for this, as that takes seconds."""
     with ExitStack() as block:
-        block.enter_context(set_within(_WAITING_BLOCK, block))
+        block.enter_context(_WAITING_BLOCK.set(block))
         notice_compiler()
         yield
 

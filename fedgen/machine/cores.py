@@ -1,7 +1,5 @@
 """Runs long computations on all cores, through a map function that the calling program supplies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ Samples, rows and models are on the device. Client numbers, counts, weights[n], 
 host, as is everything that is saved, hashed, sent to another process or given to numpy.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re
@@ -17,11 +15,14 @@ from functools import cache
 from traceback import clear_frames
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, cuda
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.leaves import extract_leaves, restore_leaves
 from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError, SettingError
+from fedgen.machine.gpu_shortage import report_gpu_shortage
 from fedgen.machine.torch_build import describe_build
 from fedgen.parameters import Array
 
@@ -225,6 +226,27 @@ def on_host(tensor: Tensor) -> Tensor:
     return tensor if tensor.device == HOST else tensor.detach().cpu()
 
 
+def download[Record](record: Record) -> Record:
+    """Move all tensors of a record of small results to the host, with one wait for the GPU."""
+    outline, tensors = extract_leaves(record, Tensor)
+    places = [place for place, tensor in enumerate(tensors) if tensor.device != HOST]
+    if not places:
+        return record
+    as_bytes = [bytes_of(tensors[place]) for place in places]
+    joined = on_host(torch.cat(as_bytes) if len(places) > 1 else as_bytes[0])
+    for place, part in zip(places, joined.split([len(each) for each in as_bytes]), strict=True):
+        tensor = torch.empty(tensors[place].shape, dtype=tensors[place].dtype)
+        bytes_of(tensor).copy_(part)
+        tensors[place] = tensor
+    return restore_leaves(outline, tensors)
+
+
+def bytes_of(tensor: Tensor) -> Tensor:
+    """Return a tensor's values as uint8[bytes], a view if they are contiguous."""
+    # The stride of a single value may be any number, which `view` would refuse.
+    return tensor.detach().contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
+
+
 PINNED_BYTES = 256 << 20
 """The largest tensor that is pinned for a copy, as torch keeps pinned memory until the process ends."""
 
@@ -253,9 +275,9 @@ def to_without_waiting(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor.to(device, non_blocking=True)
 
 
-def to_device_of(values: Array, tensor: Tensor) -> Tensor:
-    """Convert an array to a tensor on the device of `tensor`."""
-    return to_without_waiting(torch.from_numpy(values), tensor.device)
+def to_device_of(values: Array | Tensor, tensor: Tensor) -> Tensor:
+    """Convert an array to a tensor on the device of `tensor`, without waiting for it."""
+    return to_without_waiting(values if isinstance(values, Tensor) else torch.from_numpy(values), tensor.device)
 
 
 def constant(values: tuple[float, ...], device: torch.device, dtype: torch.dtype) -> Tensor:
@@ -270,16 +292,40 @@ def _upload_once(values: tuple[float, ...], device: torch.device, dtype: torch.d
 
 
 def rows_at(tensor: Tensor, places: Tensor) -> Tensor:
-    """Return a copy of tensor[places], for host indices int64[k]."""
-    return tensor.index_select(0, places.to(tensor.device))
+    """Return a copy of tensor[places], for indices int64[k] on the host or its device."""
+    return tensor.index_select(0, to_without_waiting(places, tensor.device))
+
+
+MAX_ROW_RANGES = 64
+"""The most ranges of consecutive rows that `place_rows` copies to a GPU as such."""
 
 
 def place_rows(target: Tensor, places: Tensor, rows: Tensor) -> None:
-    """Set target[places] = rows, for host indices int64[k]. On the host, numpy is three times as fast."""
+    """Set target[places] = rows[k, ...], for distinct indices as in `rows_at`.
+
+    On the host, numpy is three times as fast. A GPU copies a few ranges of rows with one kernel, whereas its
+    deterministic `index_copy_` launches eleven.
+    """
     if target.device == HOST and target.dtype != torch.bfloat16:  # which numpy lacks
         target.numpy()[places.numpy()] = on_host(rows).numpy()
+        return
+    rows = to_without_waiting(rows, target.device).to(target)
+    ranges = _consecutive_ranges(places.numpy()) if places.device == HOST and len(places) else []
+    if 0 < len(ranges) <= MAX_ROW_RANGES:
+        parts = [target.narrow(0, first, length) for first, length in ranges]
+        torch._foreach_copy_(parts, rows.split([length for _, length in ranges]))
     else:
-        target.index_copy_(0, places.to(target.device), rows.to(target))
+        target.index_copy_(0, to_without_waiting(places, target.device), rows)
+
+
+def _consecutive_ranges(numbers: Array) -> list[tuple[int, int]]:
+    """Return the first number and the length of each run of consecutive numbers.
+
+    >>> _consecutive_ranges(np.array([4, 5, 6, 1, 8, 9]))
+    [(4, 3), (1, 1), (8, 2)]
+    """
+    starts = np.flatnonzero(np.diff(numbers, prepend=numbers[0]) != 1)
+    return [*zip(numbers[starts].tolist(), np.diff(starts, append=len(numbers)).tolist(), strict=True)]
 
 
 LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED")
@@ -362,6 +408,7 @@ def gpu_errors(clients: int = 0) -> Iterator[None]:
         raise OutOfMemory(clients, _needed_bytes(error)) from error
     except RuntimeError as error:
         if any(words in str(error) for words in LACKING):
+            report_gpu_shortage()  # torch's allocator has reported its own
             raise OutOfMemory(clients) from error
         if NO_DETERMINISTIC_KERNEL in str(error):
             raise Nondeterministic(str(error).partition(", but you set")[0]) from error

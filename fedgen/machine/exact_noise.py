@@ -6,8 +6,6 @@ therefore rounded to one grid before they are added.
 Source: I. Mironov, On significance of the least significant bits for differential privacy, CCS 2012.
 """
 
-from __future__ import annotations
-
 import secrets
 from bisect import bisect_right
 from functools import lru_cache

@@ -4,8 +4,6 @@ A layer runs its own `forward`, in which only the product is replaced. That also
 to which fedgen has added an adapter or a cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

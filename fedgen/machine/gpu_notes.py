@@ -1,7 +1,5 @@
 """Collects notes on slow or non-deterministic GPU fallbacks until the run logs them."""
 
-from __future__ import annotations
-
 _PENDING: dict[str, None] = {}
 
 

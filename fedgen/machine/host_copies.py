@@ -1,7 +1,5 @@
 """Tensors on a GPU that carry a copy on the host, so that the lengths of texts can be read without waiting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

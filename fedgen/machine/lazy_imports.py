@@ -1,7 +1,5 @@
 """Libraries that take long to import, and are imported when they are first used."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

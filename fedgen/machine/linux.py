@@ -5,8 +5,6 @@ main process, and a sweep spawns its processes. The allocator is not tuned, the 
 supervisor marks a killed run as failed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

@@ -1,13 +1,11 @@
 """Process settings that affect numerical results. All processes of a run set them, and restore them after."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from threading import Lock
 from typing import Any
@@ -28,7 +26,7 @@ def prepare_process(threads: int, device: str = "cpu", precision: str = "float32
     torch.set_num_threads(threads)
     _thread_pools(len(sys.modules)).limit(limits=threads)  # numpy's BLAS
     for dtype in (np.float32, np.float64):
-        np.finfo(dtype)  # NumPy 2.2 measures these once, and warns if it does so while denormals are flushed
+        np.finfo(dtype)  # NumPy 2.3 measures these once, and warns if it does so while denormals are flushed
     torch.set_flush_denormal(True)
     Kernels.of(device, precision, deterministic).set()
     keep_heap()
@@ -121,6 +119,7 @@ class Kernels:
 
     `precisions` are those of `LIBRARIES`; tf32 rounds factors to 10 bits. cuBLAS is deterministic only with a fixed
     `workspace`, and cuDNN only without `benchmark`. `triton` fails on a machine without a C compiler.
+    `stored_precisions` are torch's own record of them, which also says which ones inherit a more general setting.
     """
 
     deterministic: bool
@@ -131,6 +130,7 @@ class Kernels:
     fill: bool
     workspace: str
     triton: bool
+    stored_precisions: Mapping[str, object] | None = field(default=None, repr=False, compare=False)
 
     @classmethod
     def of(cls, device: str, precision: str, deterministic: bool = True) -> Kernels:
@@ -160,6 +160,7 @@ class Kernels:
             fill=torch.utils.deterministic.fill_uninitialized_memory,  # type: ignore[attr-defined]
             workspace=os.environ.get(WORKSPACE, ""),
             triton=_triton_enabled(),
+            stored_precisions=getattr(backends, "_get_fp32_precision_state", lambda: None)(),  # not in older versions
         )
 
     def set(self) -> None:
@@ -178,6 +179,9 @@ class Kernels:
 
     def _set_precisions(self) -> None:
         """Set the legacy options too, because reading them raises if only the new ones were set."""
+        if self.stored_precisions is not None:
+            backends._set_fp32_precision_state(self.stored_precisions)
+            return
         product, convolution, _, on_cpu, *_ = self.precisions
         rounded = "medium" if on_cpu == "bf16" else "high"
         torch.set_float32_matmul_precision(rounded if product == "tf32" else "highest")

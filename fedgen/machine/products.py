@@ -4,8 +4,6 @@ MKL does not use AVX-512 on AMD processors, and oneDNN does. Which kernel comput
 the instruction set and the shapes, never from timing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
@@ -16,7 +14,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.context_variables import set_within
 from fedgen.machine.linux import processor_vendor
 
 NARROWEST = 64
@@ -48,7 +45,7 @@ def processor_gains() -> bool:
 
 
 def uses_onednn() -> bool:
-    return processor_gains() and not _IS_OFF.get()
+    return processor_gains() and not _IS_OFF.get() and bool(torch.backends.mkldnn.enabled)
 
 
 def kernel_name() -> str:
@@ -58,12 +55,12 @@ def kernel_name() -> str:
 
 def with_plain_products() -> AbstractContextManager[object]:
     """Return a context in which all products take torch's default kernel."""
-    return set_within(_IS_OFF, True)
+    return _IS_OFF.set(True)
 
 
 def with_one_kernel_per_weight() -> AbstractContextManager[object]:
     """Return a context in which a large weight gives a sample the same bits alone as in a batch."""
-    return set_within(_IGNORES_ROWS, True)
+    return _IGNORES_ROWS.set(True)
 
 
 def is_large(rows: int, inputs: int, outputs: int) -> bool:

@@ -1,7 +1,5 @@
 """Seeds and restores torch's global random generator under a lock, and provides the system's entropy."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random
@@ -16,7 +14,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from fedgen.basics.context_variables import set_within
 from fedgen.machine.device import HOST
 
 _GENERATOR = RLock()
@@ -92,7 +89,7 @@ _ON_HOST: ContextVar[bool] = ContextVar("on_host", default=False)
 @contextmanager
 def drawing_on_host() -> Iterator[None]:
     """Make `DeviceNoise` draw the CPU's numbers on a GPU too, so that results can be compared."""
-    with set_within(_ON_HOST, True):
+    with _ON_HOST.set(True):
         yield
 
 
@@ -128,7 +125,7 @@ def shared_secret(key: bytes | None) -> Iterator[None]:
     The key must be secret, and must never be used again.
     """
     seeds = None if key is None else (key + draw.to_bytes(8, "little") for draw in itertools.count())
-    with set_within(_SHARED_SEEDS, seeds):
+    with _SHARED_SEEDS.set(seeds):
         yield
 
 

@@ -1,7 +1,5 @@
 """The resources of the Ray task, actor or Tune trial in which this process runs. Ray is not imported for them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Says whether the installed build of torch fits NVIDIA's driver, and which one would."""
 
-from __future__ import annotations
-
 import torch
 
 from fedgen.machine import linux

@@ -1,13 +1,11 @@
 """Detects a transformers that is too old. Only the extras have a lower bound, so an older one may be installed."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from functools import cache
 from importlib import metadata
 
-LOWEST_VERSION = "5.8"
+LOWEST_VERSION = "5.9"
 """The lower bound of the extras in pyproject.toml."""
 
 UPGRADE = f"pip install 'transformers>={LOWEST_VERSION}'"

@@ -5,8 +5,6 @@ travels as `Update.extras` to `Inbox.extras`. The server's state and message are
 checkpoints, buffered model versions and both transports need no special case.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 

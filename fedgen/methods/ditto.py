@@ -1,7 +1,5 @@
 """Ditto: every client has a personal model, which stays near the global one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated
 

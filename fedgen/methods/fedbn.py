@@ -1,7 +1,5 @@
 """FedBN: normalisation layers stay at each client, against feature shift."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """FedDyn: dynamic regularisation that aligns the clients' optima with the global one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """FedNova: normalises updates by the number of local steps."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """FedRep: clients share the representation and keep their own classification heads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The baseline without federation: every client trains alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar

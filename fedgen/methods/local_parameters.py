@@ -1,7 +1,5 @@
 """Keeps the trained parameters of `model.local_tensors` with each client, such as a recommender's user embeddings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """Worker momentum: clients send a moving average of their updates, whose low variance exposes attackers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated
 

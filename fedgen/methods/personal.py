@@ -1,7 +1,5 @@
 """Per-client state of personalised methods, such as a client's own model."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass, replace

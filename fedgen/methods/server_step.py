@@ -1,7 +1,5 @@
 """The step of `training.server`: its arguments, and its call in this process or on a worker's GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Local SGD: federated averaging (FedAvg) with a server, and gossip learning on a graph."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

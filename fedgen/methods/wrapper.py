@@ -1,9 +1,8 @@
 """The base class of method wrappers, which forwards everything to the inner method."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -30,9 +29,13 @@ from fedgen.parameters import Layout, Tensors
 )
 @dataclass(frozen=True, kw_only=True)
 class MethodWrapper(Method):
-    """A Method around a Method; a subclass overrides what it changes, and acts in phase "train" only."""
+    """A Method around a Method; a subclass overrides what it changes, and acts in phase "train" only.
+
+    `resolves` names the wrapper's own parameters whose "auto" it replaces when it is built, as `Traits` does.
+    """
 
     inner: Method
+    resolves: ClassVar[tuple[str, ...]] = ()
 
     @property
     def modes(self) -> frozenset[str]:

@@ -1,7 +1,5 @@
 """Applies `fedgen.migrations.history` to the tables of an experiment, without importing torch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

@@ -3,12 +3,11 @@
 Each takes the tables of an experiment, which may lack any key if an earlier version has stored them.
 """
 
-from __future__ import annotations
-
 from pathlib import PurePath
 
-from fedgen.basics.published_names import is_pretrained
+from fedgen.basics.published_names import GAN_METHODS, is_pretrained
 from fedgen.files.keys import get
+from fedgen.settings.label_kinds import has_threshold
 from fedgen.settings.predicates import (
     WITH_LOGITS,
     Tables,
@@ -17,6 +16,9 @@ from fedgen.settings.predicates import (
     has_pretrained_model,
     is_gossip,
     is_part_of_banking77,
+    loss_name,
+    may_standardise_inputs,
+    reads_table,
     uses_spsa,
 )
 from fedgen.settings.stored_parts import read_parts
@@ -52,6 +54,14 @@ def may_have_pretrained_convolutions(tables: Tables) -> bool:
 
 def has_builtin_gan(tables: Tables) -> bool:
     return bool(get(tables, "model.name") == "gan")
+
+
+def may_choose_interval(tables: Tables) -> bool:
+    return get(tables, "training.method.name") in GAN_METHODS or get(tables, "federation.evaluate_every") == "auto"
+
+
+def may_centre_head(tables: Tables) -> bool:
+    return uses_spsa(tables) and has_pretrained_model(tables)
 
 
 def has_custom_model(tables: Tables) -> bool:
@@ -183,6 +193,10 @@ def may_have_frozen_layers(tables: Tables) -> bool:
     return has_custom_model(tables) or get(tables, "model.trained.name", "all") != "all"
 
 
+def may_have_hidden_layers(tables: Tables) -> bool:
+    return bool(get(tables, "model.name") != "logistic" or get(tables, "model.trained.name", "all") != "all")
+
+
 def may_have_named_norms(tables: Tables) -> bool:
     """Return whether the model may have normalised layers outside an `nn.Sequential`."""
     return get(tables, "model.name") not in ("cnn", "lenet", "logistic", "mlp")
@@ -207,6 +221,11 @@ def decides_scaling_of_weights(tables: Tables) -> bool:
     """Return whether a run from `model.weights` has a value for the scaling that does not ask for theirs."""
     values = [get(tables, f"data.{key}", False) for key in ("standardise", "standardise_targets")]
     return has_start_weights(tables) and any(value in (False, True, "auto") for value in values)
+
+
+def may_scale_table_or_by_quartiles(tables: Tables) -> bool:
+    may_scale_table = reads_table(tables) and may_standardise_inputs(tables)
+    return (may_scale_table and get(tables, "data.standardise") is not False) or has_threshold(loss_name(tables))
 
 
 def selects_by_size(tables: Tables) -> bool:

@@ -3,8 +3,6 @@
 Nothing here may change. A new setting gets an entry in `fedgen.migrations.history` instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Mapping

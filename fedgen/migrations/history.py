@@ -1,7 +1,5 @@
 """When each setting was added or got a new default. CONTRIBUTING.md has the recipe for a new entry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from functools import cache
@@ -190,6 +188,13 @@ HISTORY: tuple[SettingChange, ...] = (
     ),
     DefaultChanged("0.11", "training.auto_optimizer", before=None, now=FOR_REGRESSION, where=derives_rate),
     DefaultChanged("0.11", "training.auto_schedule", before=None, now=FOR_REGRESSION, where=derives_schedule),
+    # 0.12
+    DefaultChanged("0.12", "wrapper.start", of=("ggeur",), before="ridge", where=conditions.may_have_hidden_layers),
+    DefaultChanged("0.12", "model.output", of=("gan",), before="unit", where=predicates.reads_table),
+    DefaultChanged("0.12", "federation.evaluate_every", before=1, now="auto", where=conditions.may_choose_interval),
+    Since("0.12", "model.centred_head", before=False, where=conditions.may_centre_head),
+    Since("0.12", "data.measure_targets", before=False, where=predicates.may_scale_declared_targets),
+    Historical("0.12", "data.scaling_reading", before=0, where=conditions.may_scale_table_or_by_quartiles),
 )
 """All changes, oldest first."""
 

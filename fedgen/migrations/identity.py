@@ -1,7 +1,5 @@
 """The identity of an experiment: a hash that differs whenever the result may, and that a new setting leaves alone."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from fedgen.basics.json_types import Table

@@ -1,7 +1,5 @@
 """Parses the TOML text of an experiment as a run or a site of any version may have stored it."""
 
-from __future__ import annotations
-
 import warnings
 
 from fedgen.basics.json_types import Table

@@ -1,7 +1,5 @@
 """Activation checkpointing: the backward pass recomputes the activations of a block instead of storing them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Buffers and frozen parameters that training changes: which of them are aggregated, and how an update holds them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, replace

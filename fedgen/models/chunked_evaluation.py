@@ -1,7 +1,5 @@
 """Evaluates a few samples at a time, and keeps only the values per sample."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Encoders that learn from samples without labels."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Protocol

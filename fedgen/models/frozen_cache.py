@@ -2,10 +2,8 @@
 
 Outputs of up to 64 kB per sample are kept for later runs. A Hugging Face model is cached only if these layers have a
 tenth of its weights besides the embeddings, and never with the data set `chat` or in 4 bits. From a billion parameters
-upwards, a GPU run caches no layers.
+upwards, a GPU run caches no layers, and otherwise only if they have half of the weights.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,8 +17,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
-from fedgen.machine.device import gpu_model
+from fedgen.custom.origin import is_user_code
+from fedgen.machine.device import HOST, constant, gpu_model, to_without_waiting
 from fedgen.machine.fast_layers import fast_layers
+from fedgen.machine.host_copies import readable
 from fedgen.machine.products import kernel_name, with_one_kernel_per_weight
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.sample_cache import FOR_LATER, Key, SampleCache, TensorForm, hollow, is_solid, key_of, keys_of
@@ -35,6 +35,9 @@ CACHE_VERSION = 3
 BATCHES = 64
 """The number of whole batches that are cached, because full-batch clients repeat theirs."""
 
+
+UNCACHED = "forward_without_cache"
+"""The method of a module with cached layers that was its `forward`."""
 
 TENSOR = object()
 """Stands for each tensor in what a call gives."""
@@ -84,6 +87,7 @@ class FrozenLayers:
     cache: SampleCache = field(default_factory=SampleCache)
     _specs: dict[LayerCall, tuple[TreeSpec, list[Any]]] = field(default_factory=dict)
     _batches: dict[Key, list[Tensor]] = field(default_factory=dict)
+    _supplied: list[Tensor] = field(default_factory=list)
     _handler: Handler | None = None
     _counts: dict[str, int] = field(default_factory=dict)
 
@@ -108,7 +112,7 @@ class FrozenLayers:
             override_members(module.get_submodule(path).eval(), {"train": stay_in_evaluation})
         if self.calls:
             self.watch(module, {call.path for call in self.calls}, without_dropout)
-            override_members(module, {"forward": _whole(self, type(module).forward)})
+            override_members(module, {"forward": _whole(self, type(module).forward), UNCACHED: type(module).forward})
 
     def watch(self, module: nn.Module, paths: Collection[str], without_dropout: bool = False) -> None:
         """Notify the handler of every call of these layers."""
@@ -142,19 +146,45 @@ class FrozenLayers:
         finally:
             self._handler = handler
 
-    def outputs(self, module: nn.Module, forward: Callable[[Tensor], Any], x: Tensor) -> Any:
-        """Run the module on x[b, ...], using the cache."""
+    def is_used_by(self, module: nn.Module) -> bool:
+        """Return whether a module takes outputs from the cache in its present mode."""
+        return bool(self.calls) and not (module.training and self.draws)
+
+    def look_up(self, module: nn.Module, x: Tensor) -> list[Tensor]:
+        """Return what `module(x)` will take from the cache; nothing if custom code may change x on its way there."""
+        has_hooks = module._forward_pre_hooks or nn.modules.module._global_forward_pre_hooks
+        if not self.is_used_by(module) or has_hooks or is_user_code(type(module).__call__.__code__.co_filename):
+            return []
+        return self._join_outputs(module, getattr(module, UNCACHED), x)
+
+    @contextmanager
+    def supplying(self, outputs: list[Tensor]) -> Iterator[None]:
+        """Let the pass in the block use what `look_up` has returned, so that it reads no values of its inputs."""
+        self._supplied = outputs
+        try:
+            yield
+        finally:
+            self._supplied = []
+
+    def _join_outputs(self, module: nn.Module, forward: Callable[[Tensor], Any], x: Tensor) -> list[Tensor]:
+        """Return the calls' outputs for the batch x[b, ...]. Those that are not `hollow` are on its device."""
         key = key_of(x)
         joined = self._batches.get(key)
         if joined is None:
-            made = self._get_outputs(module, forward, x)
-            joined = [_pad_concat(parts).to(x.device) for parts in zip(*made, strict=True)]
+            made = map(_pad_concat, zip(*self._get_outputs(module, forward, x), strict=True))
+            joined = [to_without_waiting(each, x.device) if is_solid(each) else each for each in made]
             if self.size_bytes <= FOR_LATER:
                 self._batches[key] = joined
                 if len(self._batches) > BATCHES:
                     del self._batches[next(iter(self._batches))]
+        return joined
+
+    def outputs(self, module: nn.Module, forward: Callable[[Tensor], Any], x: Tensor) -> Any:
+        """Run the module on x[b, ...], using the cache."""
+        joined = self._supplied or self._join_outputs(module, forward, x)
         ahead = iter(self.calls)
-        tensors = (each.clone() if is_solid(each) else each for each in joined)  # which the module may change
+        # The module may change them, and so gets copies.
+        tensors = (each.clone() if is_solid(each) else _hollow_on(x.device, each) for each in joined)
 
         def from_cache(call: LayerCall, compute: Compute, inputs: object) -> Any:
             if call not in self.calls:
@@ -265,11 +295,15 @@ def _digest(text: str, tensors: Iterable[Tensor]) -> bytes:
 
 def _alike_in_length(x: Tensor, places: Sequence[int]) -> Iterator[list[int]]:
     """Group the places of rows x[b, ...] that end in equally long padding, as texts of one length do."""
-    rows = x.cpu()[[*places]].flatten(1)
+    rows = readable(x).cpu()[[*places]].flatten(1)
     ends = (rows != rows[:, -1:]).flip(1).byte().argmax(1).tolist()
     for end in sorted({*ends}):
         alike = [place for place, sample_end in zip(places, ends, strict=True) if sample_end == end]
         yield from (alike[first : first + TOGETHER] for first in range(0, len(alike), TOGETHER))
+
+
+def _hollow_on(device: torch.device, tensor: Tensor) -> Tensor:
+    return tensor if device == HOST else constant((torch.nan,), device, tensor.dtype)[0].expand(tensor.shape)
 
 
 def _pad_concat(parts: Sequence[Tensor]) -> Tensor:
@@ -304,7 +338,7 @@ def _part(frozen: FrozenLayers, path: str, forward: Callable[..., Any]) -> Calla
 def _whole(frozen: FrozenLayers, forward: Callable[..., Any]) -> Callable[..., Any]:
     def cached_forward(module: nn.Module, *inputs: Any, **named: Any) -> Any:
         (x,) = inputs if len(inputs) == 1 and not named else (None,)
-        if not isinstance(x, Tensor) or x.requires_grad or (module.training and frozen.draws) or _is_vmapped(x):
+        if not isinstance(x, Tensor) or x.requires_grad or not frozen.is_used_by(module) or _is_vmapped(x):
             return forward(module, *inputs, **named)
         return frozen.outputs(module, partial(forward, module), x)
 

@@ -1,7 +1,5 @@
 """Detects writes to frozen parameters, whose memory all copies of a module share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@
 - `singular_vectors` recomputes the buffers of spectral norms for replaced weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -73,11 +71,11 @@ def _outputs(module: nn.Module, tensors: Tensors, x: Tensor) -> Tensor:
 class Applied(nn.Module):
     """Lets `functional_call` replace the tensors of a module while a function uses it in any way."""
 
-    def __init__(self, module: nn.Module, function: Callable[[], Tensors]) -> None:
+    def __init__(self, module: nn.Module, function: Callable[[], object]) -> None:
         super().__init__()
         self.module, self.function = module, function
 
-    def forward(self) -> Tensors:
+    def forward(self) -> object:
         return self.function()
 
 

@@ -1,7 +1,5 @@
 """Runs a language model on the scored tokens only, and generates text with it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,6 +14,7 @@ from fedgen.data.language.chat_format import Decoding
 from fedgen.machine.device import HOST, to_without_waiting
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.host_copies import readable, with_host_copy
+from fedgen.models.base.planned_sizes import planned_sizes
 from fedgen.models.hub.task_modules import NO_TOKEN, LanguageModel
 
 Call = Callable[..., Any]
@@ -27,10 +26,11 @@ PROMPTS_AT_ONCE = 16
 def at_scored_tokens(call: Call, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Return the logits[b, k, c] and targets[b, k] of a `LanguageModel` at the scored tokens of y[b, t].
 
-    k is the largest number of scored tokens in a sample. Samples with fewer have IGNORED as their last targets.
+    k is planned, or the most that a sample has. Samples with fewer have IGNORED as their last targets.
     """
     ignored = readable(y) == IGNORED
-    most = max(1, y.shape[1] - int(ignored.sum(1).min()))
+    sizes = planned_sizes()
+    most = sizes.scored if sizes else max(1, y.shape[1] - int(ignored.sum(1).min()))
     positions = ignored.byte().argsort(dim=1, stable=True)[:, :most]
     targets = readable(y).gather(1, positions)
     wanted = positions.masked_fill(targets == IGNORED, 0)

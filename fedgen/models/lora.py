@@ -1,7 +1,5 @@
 """Parameter-efficient fine-tuning: LoRA adapters, and a random subspace."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

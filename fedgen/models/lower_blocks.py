@@ -10,8 +10,6 @@ and the blocks below return NaN. This gives the same bits if
 Every batch checks these conditions, and one trial compares the bits. After a failure, all losses are computed in full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -66,6 +64,10 @@ class LowerBlocks:
         self._device = device
         self._has_passed_trial = False
         self._passes: dict[int, RecordedPass] = {}
+
+    @property
+    def are_skipped(self) -> bool:
+        return bool(self._blocks)
 
     @property
     def recorded_bytes(self) -> int:

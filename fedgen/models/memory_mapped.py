@@ -1,7 +1,5 @@
 """Copies tensors out of memory-mapped files, and returns the pages that were read to the system."""
 
-from __future__ import annotations
-
 import mmap
 
 import torch

@@ -1,7 +1,5 @@
 """Training objectives: one loss of the model's outputs, or several for networks trained in alternation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """Moves the tensors of a module to their device and dtype one at a time, and makes copies without weights."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from functools import wraps

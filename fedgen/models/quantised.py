@@ -6,8 +6,6 @@ it is packed, that parameter becomes empty, and code that reads `layer.weight` g
 Source: T. Dettmers et al., QLoRA, arXiv 2305.14314 (2023), section 3.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import copy
 from dataclasses import dataclass

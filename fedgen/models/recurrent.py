@@ -4,8 +4,6 @@ cuDNN has no backward pass for a recurrent layer in evaluation mode, and no seco
 kernels have both. Attacks and defences that optimise a trigger need the first, and a gradient penalty the second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -13,8 +11,6 @@ from contextvars import ContextVar
 import torch
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-
-from fedgen.basics.context_variables import set_within
 
 _NEEDS_SECOND_DERIVATIVE = ContextVar("needs_second_derivative", default=False)
 _SWITCHED_OFF = ContextVar("switched_off", default=False)
@@ -34,7 +30,7 @@ def keep_differentiable(module: nn.Module) -> nn.Module:
 def twice_differentiable() -> Iterator[None]:
     """Declare that the gradient of the forward passes in this block will be differentiated."""
     # Fused attention has no second derivative either.
-    with set_within(_NEEDS_SECOND_DERIVATIVE, True), sdpa_kernel(SDPBackend.MATH):
+    with _NEEDS_SECOND_DERIVATIVE.set(True), sdpa_kernel(SDPBackend.MATH):
         yield
 
 

@@ -1,7 +1,5 @@
 """A cache of per-sample tensors: in memory, then on disk, and for small ones also across runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Builds a custom module once, and makes further ones as copies that share frozen weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import cached_property, partial
 

@@ -4,8 +4,6 @@
 2. A common factor makes random shifts of size 1 move the last hidden state by its own standard deviation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial

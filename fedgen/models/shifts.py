@@ -4,8 +4,6 @@ A shift is measured in its layer's *unit*, and enters as a parametrisation of th
 frozen one of zeros. `shift_calibration.py` finds the units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NoReturn

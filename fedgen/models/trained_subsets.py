@@ -1,7 +1,5 @@
 """Selects the trained parameters of a model. The others stay frozen and are never sent."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass

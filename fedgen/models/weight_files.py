@@ -1,7 +1,5 @@
 """Fits the tensors of `model.weights` to a module that names them differently, or has a head for other classes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """Copies of a module that share its frozen weights, or have no weights at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Models whose weights a process holds only once and, if they are in files, only while it uses them."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Iterator

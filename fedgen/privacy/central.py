@@ -1,7 +1,5 @@
 """Central differential privacy: a trusted server adds noise, which protects clients against all who see the model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """DP-SGD: local training with sample-level differential privacy."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -22,6 +20,7 @@ from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.training.engine_interface import OptimizerStep, Task, Trained
 from fedgen.training.loader import Wanted, load
+from fedgen.training.stepper import Stepper
 
 MOST_NUMBERS = 50_000_000
 """The maximum number of elements of per-sample gradients in memory at a time."""
@@ -56,7 +55,7 @@ class PrivateSteps:
         """Train clients with counts[n] samples, `most` of them at once. The batches of the task are ignored."""
         self.step_counts.append(steps)
         rows = task.start.clone(memory_format=torch.contiguous_format)
-        state = {name: value.clone() for name, value in task.optimizer_state.items()}
+        stepper = Stepper(task)
         is_sample = torch.arange(task.samples.index.shape[1]) < counts[:, None]  # the rest of a row is padding
         randomness = _Randomness(task.seeds if self.repeatable else None, rows.device)
         loss_sums = rows.new_zeros(len(rows), len(task.optimizer_steps))
@@ -71,8 +70,6 @@ class PrivateSteps:
                 if not optimizer_step.is_due(step):
                     continue
                 seen[:, number] += chosen.sum(1)
-                columns = optimizer_step.objective.columns
-                trained = rows[:, columns]
 
                 # 2. Sum the clipped gradients, and add noise. All turns of a step are on the same samples, so the
                 # sensitivity of k turns together is sqrt(k) * clip.
@@ -88,14 +85,11 @@ class PrivateSteps:
                 gradients = (gradients / self.batch_size).to(rows)
 
                 # 3. The adjustment, such as FedProx's term, and the optimiser see only the noisy gradient.
-                control = None if task.adjustment.control is None else task.adjustment.control[:, columns]
-                task.adjustment.apply(gradients, trained, task.start[:, columns], control)
-                unused = task.without_gradient(task.model.reach.unused)
-                optimizer_step.apply(trained, gradients, optimizer_step.extract_state(state), unused)
+                stepper.step(optimizer_step, slice(None), rows, gradients, task.model.reach.unused)
                 loss_sums[:, number] += losses
 
         losses = loss_sums / seen.clamp_min(1).to(loss_sums)
-        return Trained(rows, losses, state, torch.full((len(rows),), steps), {})
+        return Trained(rows, losses, stepper.state, torch.full((len(rows),), steps), {})
 
     def _sum_clipped(
         self,
@@ -206,7 +200,8 @@ def of_one_sample(
     tensors = model.layout.view(row.clone())  # what a module writes to its weights would be neither clipped nor noisy
     trained = {name: tensors[name].detach().requires_grad_() for name in objective.trained(model.layout)}
     loss = objective.losses(partial(model.forward, tensors | trained), x, model.copy_if_needed(y), drawn).sum()
-    parts = torch.autograd.grad(loss, [*trained.values()], materialize_grads=True)
+    model.backward(tensors | trained, loss)
+    parts = (torch.zeros_like(each) if each.grad is None else each.grad for each in trained.values())
     return torch.cat([part.to_dense().flatten() for part in parts]), loss.detach()
 
 

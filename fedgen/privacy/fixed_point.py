@@ -1,7 +1,5 @@
 """Fixed-point encoding for secure aggregation. Inputs are added as integers, so that masks cancel exactly."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Local differential privacy: each client adds noise, which protects it against everyone, including the server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The sources of privacy noise, and the mechanisms behind `privacy.epsilon` and GGEUR's epsilon."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from math import sqrt

@@ -1,7 +1,5 @@
 """Disclosure control for means and correlations that are released without noise."""
 
-from __future__ import annotations
-
 from itertools import combinations_with_replacement
 
 import numpy as np

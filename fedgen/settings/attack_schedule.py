@@ -1,7 +1,5 @@
 """Checks that the schedule of an attack is possible."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedgen.settings.sections import ByzantineSection

@@ -1,7 +1,5 @@
 """A component's table without `name` changes the parameters of the component that is there, or of the default one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks an experiment against the table of combinations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

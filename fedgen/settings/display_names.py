@@ -1,7 +1,5 @@
 """Display names of settings and components, for tables, plots and reports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from types import MappingProxyType

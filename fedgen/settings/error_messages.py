@@ -1,7 +1,5 @@
 """Turns pydantic's validation errors into messages about the keys of the experiment file."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json
@@ -14,6 +12,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails, InitErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
+from fedgen.basics.annotations import own_annotations
 from fedgen.errors import SettingError, suggest
 from fedgen.registry import INJECTED, SUPPLIED
 
@@ -32,7 +31,7 @@ def declaration_hint(member: object, name: str) -> str:
     if not inspect.isclass(member) or not (dataclasses.is_dataclass(member) or member.__init__ is object.__init__):
         return ""  # its parameters are the arguments of its __init__
     for base in member.__mro__:
-        typed = _types(base)
+        typed = own_annotations(base)
         value = vars(base).get(name)
         if base.__module__.startswith("fedgen."):
             continue
@@ -42,13 +41,6 @@ def declaration_hint(member: object, name: str) -> str:
             kind = type(value).__name__
             return f"write {name}: {kind} = {value!r} in the dataclass {base.__name__}, which makes it a parameter"
     return ""
-
-
-def _types(member: type) -> Mapping[str, object]:
-    try:
-        return inspect.get_annotations(member)
-    except NameError:  # of a type that is imported for checks alone
-        return {}
 
 
 LONGEST = 100

@@ -1,7 +1,5 @@
 """The features that the table of combinations names, and how each is detected in an experiment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The setting that names the label column of a table or of texts, of which there is only one."""
 
-from __future__ import annotations
-
 from pydantic import BeforeValidator
 
 from fedgen.settings.choice import conflict

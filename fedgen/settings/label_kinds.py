@@ -1,7 +1,5 @@
 """The parameter `kind` of tables and texts, which says whether their labels are classes or numbers."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Parses an experiment from TOML text, and the overrides of `--set`."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Questions about the tables of an experiment on which defaults and notes depend. Any key may be missing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
@@ -90,7 +88,8 @@ def _has_builtin_network(tables: Tables) -> bool:
     if model.get("name", "mlp") != "gan":
         return model.get("name", "mlp") in WITH_LOGITS
     is_custom = model.get("generator") or model.get("discriminator") or ":" in get(model, "networks.name", "")
-    return model.get("output") == "linear" and not is_custom
+    is_linear = model.get("output") == "linear" or (model.get("output") == "auto" and reads_table(tables))
+    return is_linear and not is_custom
 
 
 def has_remote_samples(tables: Tables) -> bool:
@@ -114,6 +113,12 @@ def may_standardise_targets(tables: Tables) -> bool:
     has_own_loss = loss_name(tables) != "cross_entropy" or get(tables, "training.compute_loss")
     is_unscaled = is_regression_loss(loss_name(tables)) and _has_builtin_network(tables)
     return (is_unscaled or bool(has_own_loss and get(tables, "model.weights"))) and not has_remote_samples(tables)
+
+
+def may_scale_declared_targets(tables: Tables) -> bool:
+    """Return whether a schema may declare the range of targets that the model scales."""
+    is_asked = get(tables, "data.standardise_targets") == "model"
+    return bool(get(tables, "data.dataset.schema")) and (may_standardise_targets(tables) or is_asked)
 
 
 def derives_f(tables: Tables) -> bool:

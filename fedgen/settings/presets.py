@@ -4,8 +4,6 @@ A preset is expanded before the experiment is validated, so the run has the iden
 configuration. Settings that would make it another method are refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The rows of `allowlist.py` decide about settings. Further gaps are what the data
 and custom code whose contract lets it read what the noise must hide. Other custom code is trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from os.path import normpath

@@ -1,7 +1,5 @@
 """Leaves the learning rate of a built-in model's regression to the run, which knows the data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedgen.basics.json_types import Table

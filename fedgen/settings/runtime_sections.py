@@ -1,7 +1,5 @@
 """The sections that change no result: where a run computes, and what is written about it."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field

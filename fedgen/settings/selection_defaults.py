@@ -1,7 +1,5 @@
 """The weights of updates that follow from the selection of clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedgen.basics.json_types import Table

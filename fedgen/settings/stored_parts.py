@@ -1,7 +1,5 @@
 """Reads what `make reference` stores about the built-in components, whose own modules would import torch."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import cache

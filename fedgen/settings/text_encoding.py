@@ -1,7 +1,5 @@
 """The setting `encoding` of the data sets of tables and texts. A stored run may change it, as samples are compared."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

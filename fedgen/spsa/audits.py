@@ -1,7 +1,5 @@
 """Audits, in which all clients measure the same directions, so that those who disagree with the others stand out."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ A number counts multiples of a *scale*. The possible scales are numbered by an i
 level from the numbers of earlier steps, so it is never sent.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar

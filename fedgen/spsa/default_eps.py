@@ -7,8 +7,6 @@ of a layer is the root mean square by which its outputs change, per unit of eps,
 The choice reads only the structure of the model, so it is the same on every machine and reveals nothing about the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import prod, sqrt
 from typing import Any

@@ -16,8 +16,6 @@ The formula reads no data, and takes the trace to grow with the square root of t
 constants of both are empirical; docs/benchmarks/spsa.md compares them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import inf, sqrt

@@ -2,13 +2,11 @@
 
 A direction has one random bit or byte per weight. The host uses numpy until numba would have repaid its compilation; a
 GPU uses Triton, or else torch. All these *kernels* give the same bits, in memory that does not grow with the weights.
-`by_torch` explains the random generator.
+`fedgen.machine.philox` explains the random generator.
 
 A kernel does not multiply. It uses a weight's random bits as an index into a *table* of changes, and adds that entry.
 To add eps times one direction of signs, for example, the table is [-eps, +eps].
 """
-
-from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass

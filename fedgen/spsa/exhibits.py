@@ -1,7 +1,5 @@
 """The report items of SPSA: its traffic compared with other methods, and the results of audits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil, prod
 

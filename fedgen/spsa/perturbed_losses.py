@@ -5,8 +5,6 @@ one-sided, at w. A row is a flat model of d values. These probes are unrelated t
 which has the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
@@ -22,7 +20,7 @@ from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
-from fedgen.models.base.length_groups import length_groups
+from fedgen.models.base.length_groups import with_copy
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel
@@ -30,7 +28,9 @@ from fedgen.parameters import Array
 from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
 from fedgen.training.engines.stacked import leaves_of, network_of
-from fedgen.training.loader import Batch, client_batches, lockstep_batches
+from fedgen.training.graphs.step_graphs import GraphStep
+from fedgen.training.loader import client_batches, lockstep_batches
+from fedgen.training.passes import Pass, plain_pass, run_pass, text_passes
 from fedgen.training.trainer import Trainer
 
 WeightsCheck = Callable[[int], None]
@@ -79,6 +79,8 @@ class ModuleProbe:
         self._model = trainer.model
         self._precision = trainer.precision
         self._micro_batch_size = trainer.micro_batch_size
+        self._batch_size = trainer.batch_size
+        self._graphs = trainer.graphs
         self.overwrite_count = 0
 
     @cached_property
@@ -111,6 +113,7 @@ class ModuleProbe:
         autocast = computing_in(self._precision, self._model.device)
         # Every loss seeds torch's random numbers, whose state is restored afterwards.
         module = self._model.scratch
+        self._graphs.begin_block(block.round)
         with torch.no_grad(), isolated_rng(), evaluating(module), autocast, fast_layers(module):
             for index, client in enumerate(block.clients.tolist()):
                 x, y = next(client_batches(block.samples, batches, index))
@@ -123,7 +126,8 @@ class ModuleProbe:
 
     def _measure_client(self, replica: Replica, step: int, client: int, x: Tensor, y: Tensor) -> tuple[Array, float]:
         """Measure on one batch. If the model raises an error, that is deferred until the perturbation is undone."""
-        passes = self._split(self._model.arrange(x), y)  # in the module's memory format
+        x = self._model.arrange(x)  # in the module's memory format
+        passes = self._split(with_copy(x) if self._model.frozen.calls else x, y)
         errors: list[Exception] = []
 
         def compute_loss() -> Tensor:
@@ -143,28 +147,45 @@ class ModuleProbe:
             raise errors.pop()
         return numbers_and_loss
 
-    def _split(self, x: Tensor, y: Tensor) -> list[Batch]:
+    def _split(self, x: Tensor, y: Tensor) -> list[Pass]:
         """Return the passes of every loss of a batch: groups of texts of similar length, or else micro-batches."""
-        size = self._micro_batch_size
-        if self._model.ignores_padding:
-            return [(group.x, group.y) for group in length_groups(self._model.scratch, x, y, size)]
-        return [(x, y)] if size is None else list(zip(x.split(size), y.split(size), strict=True))
+        model, size = self._model, self._micro_batch_size
+        if model.ignores_padding:
+            return text_passes(model, model.scratch, x, y, self._batch_size, size)
+        if size is None:
+            return [plain_pass(model, model.scratch, x, y)]
+        return [plain_pass(model, model.scratch, x, y, slice(first, first + size)) for first in range(0, len(y), size)]
 
-    def _compute_batch_loss(self, passes: list[Batch]) -> Tensor:
-        model = self._model
-        compute = partial(model.batch_loss, model.scratch)
+    def _compute_batch_loss(self, passes: list[Pass]) -> Tensor:
         if len(passes) == 1:
-            return self._lower_blocks.compute_loss(0, partial(compute, *passes[0]))
-        (objective,) = model.objectives
+            return self._compute_pass_loss(0, passes[0])
+        (objective,) = self._model.objectives
         weigh = objective.weigh or (lambda y: torch.ones(len(y), device=y.device))
-        weights = [weigh(y) for _, y in passes]
+        weights = [weigh(part.y[: part.samples]) for part in passes]
         loss_sums = []
-        for index, (micro_weights, (micro_x, micro_y)) in enumerate(zip(weights, passes, strict=True)):
+        for index, (micro_weights, part) in enumerate(zip(weights, passes, strict=True)):
             total_weight = micro_weights.double().sum()
-            loss_sum = total_weight * self._lower_blocks.compute_loss(index, partial(compute, micro_x, micro_y))
+            loss_sum = total_weight * self._compute_pass_loss(index, part)
             # If no sample counts, as when all targets are ignored, the mean loss is NaN.
             loss_sums.append(torch.where(total_weight == 0, 0.0, loss_sum))
         return torch.stack(loss_sums).sum() / torch.cat(weights).sum()
+
+    def _compute_pass_loss(self, index: int, part: Pass) -> Tensor:
+        model = self._model
+        if model.device == HOST:
+            return self._lower_blocks.compute_loss(index, partial(model.batch_loss, model.scratch, part.x, part.y))
+        obstacle = "SPSA skips its frozen lower blocks instead" if self._lower_blocks.are_skipped else ""
+        if not model.changes_only_weights:
+            obstacle = "its module changes itself"
+        step = GraphStep((model, "loss"), model.scratch, (model.loss_code,), obstacle=obstacle)
+
+        def compute(x: Tensor, y: Tensor, is_real: Tensor | None) -> tuple[Tensor]:
+            return (model.batch_loss(model.scratch, x, y, is_real),)
+
+        def run() -> Tensor:
+            return run_pass(self._graphs, model, step, compute, part, part.weights(None))[0].clone()
+
+        return self._lower_blocks.compute_loss(index, run)
 
 
 class StackedProbe:

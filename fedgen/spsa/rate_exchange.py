@@ -5,8 +5,6 @@ finite. The server waits for late reports and has lost ones sent again, as attac
 Without a server, the reports are flooded, and every peer takes the same medians.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from math import ceil, inf
@@ -68,10 +66,16 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
         loss, radius = np.median(valid, axis=0).tolist()
         rate = _apply_rule(federation, method, radius, loss, fixed_radius)
         extent = "within" if radius < 0.99 * request.ample_radius else "only beyond"  # reports are rounded
+        advice = ""
+        if _limit_of(federation, method, fixed_radius) < inf:
+            advice = (
+                "; for the weights within a transformer, this default is cautious and often far too low: try 10 and "
+                '100 times that as training.optimizer.lr, or model.trained = "head" or "shifts"'
+            )
         reason = Note(
             f"SPSA's learning rate is at most {rate.lr:g}, and a step moves a weight by at most about "
             f"{rate.max_step:g}: {len(valid)} of {len(reporters)} clients measured a median loss of {rate.loss:g}, "
-            f"which rises by half {extent} a radius of {rate.radius:g}",
+            f"which rises by half {extent} a radius of {rate.radius:g}{advice}",
             Topic.METHOD,
         )
     else:
@@ -132,12 +136,18 @@ def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array
     return reports[arrives].double().numpy()
 
 
+def _limit_of(federation: Federation, method: Spsa, fixed_radius: float) -> float:
+    """Return the limit on the measured rate, which is finite if the weights within a transformer are trained."""
+    model = federation.learner.model
+    if fixed_radius < inf or trains_only_classifier_head(model, federation.run_info.targets.kind):
+        return inf
+    return find_rate_limit(model.skeleton, count_directions(vars(method), federation.experiment.cohort_size))
+
+
 def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float, fixed_radius: float) -> MeasuredRate:
     directions = count_directions(vars(method), federation.experiment.cohort_size)
-    model = federation.learner.model
-    has_own_rate = fixed_radius < inf or trains_only_classifier_head(model, federation.run_info.targets.kind)
-    limit = inf if has_own_rate else find_rate_limit(model.skeleton, directions)
+    limit = _limit_of(federation, method, fixed_radius)
     rate = MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit, fixed_radius)
-    if fixed_radius < inf and trains_only_lora(model.skeleton):
+    if fixed_radius < inf and trains_only_lora(federation.learner.model.skeleton):
         return replace(rate, lr=rate.lr * LORA_RATE_FACTOR)
     return rate

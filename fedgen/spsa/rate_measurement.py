@@ -3,8 +3,6 @@
 It takes about 24 forward passes per batch, on the client's training samples. The rule in `default_rate.py` uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -4,8 +4,6 @@ That version did not scale the rate for signs with a server, and measured it on 
 normalised. The revision enters the update log, so that the earlier steps replay at their rate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen.parameters import Tensors

@@ -1,7 +1,5 @@
 """The settings that all SPSA clients share, and the directions that each measures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import sqrt

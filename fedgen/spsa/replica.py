@@ -5,8 +5,6 @@ multiples of the grid's *unit* (see `grid`). A *pool* is a fixed set of directio
 A direction is generated from its id and a *stream step*: the step itself, or always 0 with a pool.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ and a dtype (its *form*), but no values. `Remote.blank` creates one. Its method 
 process reads them, and `defer` returns a function with arguments from which a worker can get them instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from secrets import randbits

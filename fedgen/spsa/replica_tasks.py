@@ -12,8 +12,6 @@ losses. Other work, such as an evaluation, can overwrite that memory, and the re
 Other methods have no probe, and their replicas have memory of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn

@@ -4,8 +4,6 @@ It measures each of a few directions twice: at the initial weights, and at sligh
 nearly the same both times, whereas the rounding errors are independent, so the difference shows the noise.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf, sqrt
 

@@ -3,8 +3,6 @@
 The aggregate takes the place of the clients' messages. Replicas and the log treat it as the message of a single sender.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -5,8 +5,6 @@ each step. So every worker keeps a replica instead and steps it, and the coordin
 tensor whose values it fetches when it needs them. A serial run on the CPU sends nothing anyway, and has no replicas.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen.contracts import Inbox

@@ -12,8 +12,6 @@ Besides the flat model [d] under "model", the state has:
 - "revised_rate": only if that rate was replaced (`rate_revision.py`), the first step and the fields of the new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

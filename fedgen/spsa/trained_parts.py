@@ -1,12 +1,11 @@
 """Tells which parts of a Hugging Face model are trained, as SPSA's default learning rate depends on that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
 from torch import nn
 
+from fedgen.models.hub.centred_head import centred_head_names
 from fedgen.models.model import Model
 from fedgen.models.shifts import Shift
 from fedgen.models.trained_subsets import reinitialised_parameters, vocabulary_parameters
@@ -31,7 +30,8 @@ def find_adapter_radius(module: nn.Module) -> float | None:
 
 
 def trains_adapters_under_new_head(module: nn.Module) -> bool:
-    return bool(reinitialised_parameters(module)) and find_adapter_radius(module) is not None
+    has_new_head = bool(reinitialised_parameters(module) or centred_head_names(module))
+    return has_new_head and find_adapter_radius(module) is not None
 
 
 def trains_only_lora(module: nn.Module) -> bool:

@@ -9,8 +9,6 @@ little-endian. With shared directions, the log has a single client, whose number
 A record without senders is a revision of the rate. It has the rate's fields in float64, and is no part of the chain.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The grid on which SPSA keeps the weights, so that adding and removing a direction is exact on every machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import frexp
 

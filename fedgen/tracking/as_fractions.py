@@ -1,7 +1,5 @@
 """Converts records and results for display, if the user's code has given metrics in per cent."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen.evaluation.units import Units

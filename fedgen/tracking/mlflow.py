@@ -1,7 +1,5 @@
 """An observer that logs to MLflow."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ synchronously and in list order (`end` in reverse), so a slow service slows the 
 after its last checkpoint. Workers do not load observers, which may change between `run` and `resume`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -46,7 +44,7 @@ class Plan:
         data_summary: Lines that name the clients, test samples, classes and attackers of the user's data.
     """
 
-    experiment: Experiment
+    experiment: "Experiment"
     folder: Path
     directions: Mapping[str, bool] = field(default_factory=dict)
     first_round: int = 0

@@ -1,7 +1,5 @@
 """The predictions of a trained model, as a table, a data frame or a file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +17,9 @@ if TYPE_CHECKING:
     import pandas
 
 
-def frame_of(rows: Sequence[Mapping[str, object]] | Mapping[str, object], index: str | None = None) -> pandas.DataFrame:
+def frame_of(
+    rows: Sequence[Mapping[str, object]] | Mapping[str, object], index: str | None = None
+) -> "pandas.DataFrame":
     """Build a DataFrame from rows or columns, or raise SettingError if pandas is not installed."""
     try:
         import pandas

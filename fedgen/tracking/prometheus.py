@@ -1,7 +1,5 @@
 """Metrics of a run for Prometheus."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

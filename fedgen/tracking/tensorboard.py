@@ -1,7 +1,5 @@
 """An observer that writes event files for TensorBoard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar

@@ -1,7 +1,5 @@
 """The base class of experiment trackers, which keeps one tracker run per run, across resumes."""
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping

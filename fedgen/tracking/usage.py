@@ -1,7 +1,5 @@
 """Where the time of a run on Ray workers goes: the totals of each worker, and the time outside rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import isfinite

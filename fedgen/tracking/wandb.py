@@ -1,7 +1,5 @@
 """An observer that logs to Weights & Biases."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

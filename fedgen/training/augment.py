@@ -1,7 +1,5 @@
 """Data augmentation of training batches, and the random numbers that each sample of a batch gets."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

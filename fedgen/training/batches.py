@@ -1,30 +1,41 @@
 """Draws the minibatches of every client of a block as index arrays."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import ceil
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Block
+from fedgen.contracts import Block, Samples
+from fedgen.lazy_samples import reads_on_demand
+from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.parameters import Array
+from fedgen.streams import MAX_DEVICE_WORDS
 from fedgen.training.augment import Augmenter, SampleDraws
+
+MIN_DEVICE_SHUFFLE = 1 << 15
+"""If the batches of a block have so many samples, a GPU shuffles them faster than the host."""
 
 
 @dataclass(frozen=True)
 class Batches:
-    """Minibatches as `index` int64[n, s, b] into the padded samples; step s uses the first `sizes`[n, s], 0 at the end.
+    """Minibatches as `table` int64[n, s, b] into the padded samples; step s uses the first `sizes`[n, s], 0 at the end.
 
     `whole` means full batches in the original order. `draws` [n, s, b] are the random numbers for augmentation.
+    `table` is a tensor if a GPU has shuffled the samples, which it does only for those that it holds.
     """
 
-    index: Array
+    table: Array | Tensor
     sizes: Array
     whole: bool = False
     draws: SampleDraws | None = None
+
+    @cached_property
+    def index(self) -> Array:
+        """The table on the host, for which a GPU may have to be waited for."""
+        return on_host(self.table).numpy() if isinstance(self.table, Tensor) else self.table
 
     @property
     def steps(self) -> Tensor:
@@ -36,15 +47,15 @@ class Batches:
         sizes = self.sizes[clients]
         steps = int((sizes > 0).sum(1).max())
         draws = None if self.draws is None else self.draws[clients, :steps]
-        return replace(self, index=self.index[clients, :steps], sizes=sizes[:, :steps], draws=draws)
+        return replace(self, table=self.table[clients, :steps], sizes=sizes[:, :steps], draws=draws)
 
     def with_draws(self, block: Block, augmenter: Augmenter) -> Batches:
         """Add random numbers that depend only on the round, the client and how many samples it has taken before."""
         taken = self.sizes.sum(1)
         longest = int(taken.max())
         drawn = block.streams.uniform("augment", block.round, block.clients, longest * augmenter.width).numpy()
-        uniforms = np.zeros((*self.index.shape, augmenter.width), np.float32)
-        real = np.arange(self.index.shape[2]) < self.sizes[..., None]
+        uniforms = np.zeros((*self.table.shape, augmenter.width), np.float32)
+        real = np.arange(self.table.shape[2]) < self.sizes[..., None]
         uniforms[real] = drawn.reshape(len(taken), longest, -1)[np.arange(longest) < taken[:, None]]
         return replace(self, draws=augmenter.draws(uniforms, block.samples.index.device))
 
@@ -69,10 +80,17 @@ def draw_batches(
     last_size = np.minimum(left, batch_size) if drop_last else left
     sizes = np.where(within == per_epoch[:, None] - 1, last_size, batch_size)
     sizes[step >= length[:, None]] = 0
-    position = within[..., None] * batch_size + np.arange(sizes.max())
-    samples = min(block.longest, int(position.max()) + 1)  # of each epoch, in its order
+    width = int(sizes.max())
+    samples = min(block.longest, int(within.max()) * batch_size + width)  # of each epoch, in its order
+    epoch_starts = np.minimum(epoch, passes - 1)[..., None] * samples
+    batch_starts = within[..., None] * batch_size
+    if sizes.size * width >= MIN_DEVICE_SHUFFLE and _is_on_gpu(block.samples):
+        orders = _shuffle_on_device(block, passes, batch_size, samples)
+        positions = to_device_of(batch_starts, orders) + torch.arange(width, device=orders.device)
+        positions = positions.clamp_max_(samples - 1).add_(to_device_of(epoch_starts, orders))
+        return Batches(orders.gather(1, positions.flatten(1)).view_as(positions), sizes)
     order = np.concatenate([_shuffle_epoch(block, epoch, batch_size, samples) for epoch in range(passes)], axis=1)
-    flat = np.minimum(epoch, passes - 1)[..., None] * samples + np.minimum(position, samples - 1)
+    flat = epoch_starts + np.minimum(batch_starts + np.arange(width), samples - 1)
     return Batches(np.take_along_axis(order, flat.reshape(len(flat), -1), axis=1).reshape(flat.shape), sizes)
 
 
@@ -116,3 +134,24 @@ def _shuffle_epoch(block: Block, epoch: int, batch_size: int, first: int) -> Arr
         keys = np.partition(keys, first - 1, axis=1)[:, :first]
     order = (np.sort(keys, axis=1) & np.uint64(0xFFFFFFFF)).astype(np.int64)
     return np.where(counts <= batch_size, samples[:first].astype(np.int64), order)
+
+
+def _is_on_gpu(samples: Samples) -> bool:
+    """Return whether a GPU holds the samples, so that the host need not know their order."""
+    return samples.index.device != HOST and not samples.are_numbers and not reads_on_demand(samples.pool_x)
+
+
+def _shuffle_on_device(block: Block, epochs: int, batch_size: int, first: int) -> Tensor:
+    """Return int64[n, epochs * first], the results of `_shuffle_epoch` side by side. Many epochs are sorted at once."""
+    streams = block.streams.on(block.samples.index.device)
+    counts = to_device_of(block.counts, block.samples.index)[:, None, None]
+    is_padding = torch.arange(block.longest, device=streams.device) >= counts
+    purposes = [f"shuffle.{epoch}" for epoch in range(epochs)]
+    at_once = max(1, MAX_DEVICE_WORDS // is_padding.numel())
+    orders = []
+    for start in range(0, epochs, at_once):
+        words = streams.device_words(purposes[start : start + at_once], block.round, block.clients, block.longest)
+        keys = (words >> 9).int().add_(is_padding, alpha=1 << 23)
+        keys.masked_fill_(counts <= batch_size, 0)  # a single batch stays unshuffled
+        orders.append(keys.argsort(dim=2, stable=True)[..., :first])
+    return torch.cat(orders, dim=1).flatten(1)

@@ -1,7 +1,5 @@
 """Buffers that training changes, such as BatchNorm's counters, as client state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import torch

@@ -1,7 +1,5 @@
 """`loader.dataset` of `training.fit`: one client's samples as a torch data set."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +9,7 @@ from torch import Tensor
 from fedgen.basics.used_settings import mark_used
 from fedgen.contracts import Block, Samples
 from fedgen.custom.device_transfer import to_device
-from fedgen.lazy_samples import LazySamples, is_random, read_ahead, reads_on_demand
+from fedgen.lazy_samples import LazySamples, is_ragged, is_random, on_device, read_ahead, reads_on_demand
 from fedgen.machine.device import HOST
 from fedgen.models.model import Model
 from fedgen.training.augment import Augmenter
@@ -62,6 +60,8 @@ def _on_host(samples: Samples, places: Tensor) -> tuple[Samples, Tensor]:
         scalings, extra = to_device((pool.rows.scalings, pool.rows.extra), HOST)
         rows = replace(pool.rows, scalings=scalings, extra=extra, device=HOST)
         return replace(samples, pool_x=LazySamples(rows), pool_y=samples.pool_y.cpu()), places.cpu()
+    if is_ragged(pool) and samples.change is None:
+        return replace(samples, pool_x=on_device(pool, HOST), pool_y=on_device(samples.pool_y, HOST)), places.cpu()
     x, y = to_device(samples.take(places), HOST)
     numbers = torch.arange(len(y))
     return Samples(x, y, numbers[None]), numbers

@@ -1,7 +1,5 @@
 """The interface between the `Trainer` and its engines: an engine takes a `Task`, and returns `Trained`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Protocol, runtime_checkable
@@ -18,6 +16,7 @@ from fedgen.models.model import Model
 from fedgen.models.objectives import ObjectiveDraws, TrainingObjective
 from fedgen.parameters import Array, Tensors
 from fedgen.training.batches import Batches
+from fedgen.training.graphs.step_graphs import StepGraphs
 from fedgen.training.optimizers import (
     Adam,
     AdamW,
@@ -129,6 +128,8 @@ class Task:
         buffers: {name: [n, ...]}, which change in training but are not sent.
         draw_seeds: int64[n], for the random inputs of the objectives, such as a GAN's latent vectors.
         micro_batch_size: The number of samples per forward pass, if gradients are accumulated.
+        batch_size: The largest size to which a GPU may pad a group of texts.
+        graphs: The CUDA graphs of the process, by default none.
     """
 
     model: Model
@@ -142,6 +143,8 @@ class Task:
     buffers: Tensors = field(default_factory=dict)
     draw_seeds: Tensor | None = None
     micro_batch_size: int | None = None
+    batch_size: int = 1
+    graphs: StepGraphs = field(default_factory=lambda: StepGraphs(is_enabled=False))
 
     def is_plain_sgd(self, optimizer_step: OptimizerStep) -> bool:
         """Return whether the optimiser step is plain SGD, w <- w - lr g."""
@@ -149,9 +152,10 @@ class Task:
         is_adjusted = adjustment.control is not None or adjustment.clip_norm is not None or adjustment.proximal
         return not is_adjusted and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
 
-    def without_gradient(self, unreached: Collection[str]) -> Collection[str]:
-        """Return the parameters that the loss has not reached, unless a further term gives all of them a gradient."""
-        return () if self.adjustment.proximal or self.adjustment.control is not None else unreached
+    @property
+    def has_common_start(self) -> bool:
+        """Whether all clients start from one row."""
+        return self.start.stride(0) == 0 or len(self.start) == 1
 
     def make_draws(self, clients: Sequence[int]) -> ObjectiveDraws:
         """Return the random numbers that these clients draw for their objectives, starting at the first step."""
@@ -259,14 +263,6 @@ class ClientByClient(Protocol):
     """An engine that takes all batches of a client before those of the next, and declares that with this attribute."""
 
     by_client: ClassVar[bool]
-
-
-@runtime_checkable
-class RecordingEngine(Protocol):
-    """An engine that keeps CUDA graphs."""
-
-    def release_graphs(self) -> None:
-        """Free them, and record no more."""
 
 
 class PrivateEngine(Protocol):

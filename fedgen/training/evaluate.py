@@ -1,7 +1,5 @@
 """`training.evaluate`: evaluation by a plain PyTorch test loop of the user's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -44,7 +42,7 @@ class HeldOutDataset(torch.utils.data.Dataset[Any]):
 
     def __init__(self, model: Model, x: Tensor, y: Tensor) -> None:
         self._x = x if isinstance(x, LazySamples) else x.cpu()
-        self._y = y.cpu()
+        self._y = y if isinstance(y, LazySamples) else y.cpu()
         self._positions = torch.arange(len(y))
         self._make_sample = model.sample_maker
         self.was_read = False
@@ -59,7 +57,7 @@ class HeldOutDataset(torch.utils.data.Dataset[Any]):
         self.was_read = True
         position = int(positions)
         x = self._x[position : position + 1][0]
-        return self._make_sample(x.cpu().clone(), self._y[position].clone())
+        return self._make_sample(x.cpu().clone(), self._y[position].cpu().clone())
 
 
 class HeldOutLoader:

@@ -4,8 +4,6 @@ A *slot* is one value of an optimiser's state for one parameter, such as Adam's 
 of the client state: its c values, and then 1 for the clients that have it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Parameters are [k, *shape], with k = n, or 1 while all clients are equal. Tests check every layer against autograd.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Turns the indices of minibatches into samples: read, poisoned and augmented. Every engine gets its data here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -11,7 +9,7 @@ from torch import Tensor
 
 from fedgen.contracts import Samples
 from fedgen.lazy_samples import read_ahead, reads_on_demand
-from fedgen.machine.device import HOST, on_host, to_device_of
+from fedgen.machine.device import HOST, on_host, rows_at, to_device_of
 from fedgen.machine.host_copies import with_host_copy
 from fedgen.parameters import Array
 from fedgen.training.augment import SampleDraws
@@ -58,8 +56,7 @@ def client_batches(samples: Samples, batches: Batches, client: int, with_copies:
     sizes = [size for size in batches.sizes[client].tolist() if size]
     if not sizes:
         return
-    index = np.concatenate([batches.index[client, step, :size] for step, size in enumerate(sizes)])
-    places = samples.index[client][to_device_of(index, samples.index)]
+    places = samples.index[client][_real_entries(batches.table[client], sizes, samples.index)]
     draws = [None if batches.draws is None else batches.draws[client, step, :size] for step, size in enumerate(sizes)]
     if places.device == HOST or reads_on_demand(samples.pool_x):
         yield from load(samples, [*map(Wanted, places.split(sizes), draws, strict=False)])
@@ -81,6 +78,13 @@ def client_batches(samples: Samples, batches: Batches, client: int, with_copies:
             yield x if own is None else own.augmented(x), y
 
 
+def _real_entries(index: Array | Tensor, sizes: Sequence[int], like: Tensor) -> Tensor:
+    """Join the first sizes[step] entries of each row of index[s, b], on the device of `like`."""
+    if isinstance(index, Tensor):
+        return torch.cat([row[:size] for row, size in zip(index, sizes, strict=False)])
+    return to_device_of(np.concatenate([row[:size] for row, size in zip(index, sizes, strict=False)]), like)
+
+
 def lockstep_batches(samples: Samples, batches: Batches, order: Array | None = None) -> Iterator[Batch]:
     """Yield x[k, b, ...] and y[k, b] of each step for the k active clients. `order` sorts them by falling steps."""
     shapes = [*zip((batches.sizes > 0).sum(0).tolist(), batches.sizes.max(0).tolist(), strict=True)]
@@ -96,7 +100,7 @@ def lockstep_batches(samples: Samples, batches: Batches, order: Array | None = N
 
 def clients_at_once(samples: Samples, batches: Batches) -> int:
     """Return how many clients may train in lockstep, so that large images do not fill the host's memory."""
-    clients, _, width = batches.index.shape
+    clients, _, width = batches.table.shape
     if samples.index.device != HOST or (batches.draws is None and not reads_on_demand(samples.pool_x)):
         return int(clients)
     return int(max(1, STEP_BYTES // (width * samples.pool_x.shape[1:].numel() * samples.pool_x.element_size())))
@@ -105,5 +109,7 @@ def clients_at_once(samples: Samples, batches: Batches) -> int:
 def places_of(samples: Samples, batches: Batches, order: Array | None = None) -> Tensor:
     """Return int64[n, s, b], the places of the samples of every step, with the clients in this order."""
     of_clients = samples.index if order is None else samples.index[to_device_of(order, samples.index)]
-    index = batches.index if order is None else batches.index[order]
-    return of_clients.gather(1, to_device_of(index.reshape(len(index), -1), of_clients)).view(index.shape)
+    index = to_device_of(batches.table, of_clients)
+    if order is not None:
+        index = rows_at(index, torch.from_numpy(order))
+    return of_clients.gather(1, index.flatten(1)).view(index.shape)

@@ -1,7 +1,5 @@
 """The gradient of the training loss on a client's samples, for rules and attacks that ask for one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

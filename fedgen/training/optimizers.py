@@ -1,7 +1,5 @@
 """Client optimisers: one in-place step for a whole block of rows, and the torch optimiser it must agree with."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Protocol, Self

@@ -1,7 +1,5 @@
 """Stores `context.personal_model` of `training.fit` as client state."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

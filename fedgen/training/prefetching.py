@@ -1,25 +1,34 @@
-"""Tells the readers which samples the clients of a block, and of the next one, will ask for one after another."""
+"""Announces the batches that clients will train on, in their order, so that other processes can read them ahead.
 
-from __future__ import annotations
+Two kinds of samples are read during training. Both are requested by their *numbers*, the positions in their source:
+
+- *Lazy samples* are tensors on disk or in a torch Dataset. The pool of a block is a `LazySamples`, which knows the
+  number of each of its rows.
+- *Custom samples* are the arbitrary objects that `training.compute_loss` takes. The pool holds nothing but their
+  numbers. The seeds of their batches depend on the training loop, so that loop builds the requests.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
 
 from torch import Tensor
 
 from fedgen.basics.sample_loading import SampleRequest, current_readers
-from fedgen.contracts import Block
+from fedgen.contracts import Block, Samples
 from fedgen.lazy_samples import LazySamples, reads_on_demand
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
 from fedgen.training.batches import Batches
 
 CustomRequests = Callable[[Block, int, Iterable[Tensor]], Iterator[SampleRequest]]
-"""(block, the row of a client, the numbers of the custom samples of its batches) -> their requests."""
+"""(block, the row of a client in it, the numbers int64[b] of the custom samples of each batch) -> their requests."""
 
 
 def expect_clients(block: Block, passes_of: Callable[[Block], Sequence[Batches]], of_custom: CustomRequests) -> None:
-    """Announce that each client will take its batches of all `passes_of(block)`, before the next client begins."""
+    """Announce the batches of this block and of the next one, for a loop that trains one client after another.
+
+    Each client takes its batches of all `passes_of(block)` before the next client begins. Nothing is computed until
+    a reader asks for the requests.
+    """
 
     def requests() -> Iterator[SampleRequest]:
         yield from _requests(block, passes_of(block), of_custom)
@@ -32,19 +41,32 @@ def expect_clients(block: Block, passes_of: Callable[[Block], Sequence[Batches]]
 
 
 def _requests(block: Block, passes: Sequence[Batches], of_custom: CustomRequests) -> Iterator[SampleRequest]:
+    """Yield a request for each batch of the first client, then for each of the second, and so on."""
     pool = block.samples.pool_x
-    places = block.samples.index % len(pool)
-    numbers = pool.rows.numbers[on_host(places)] if isinstance(pool, LazySamples) else on_host(pool[places])
-    for row, own in enumerate(numbers):
-        steps = chain.from_iterable(_steps(batches, row) for batches in passes)
+    for row, client_numbers in enumerate(_sample_numbers(block.samples)):
+        batches = _batches_of_client(passes, row, client_numbers)
         if isinstance(pool, LazySamples):
-            yield from (pool.rows.request(own[index], seeds) for index, seeds in steps)
+            yield from (pool.rows.request(numbers, seeds) for numbers, seeds in batches)
         else:
-            yield from of_custom(block, row, (own[index] for index, _ in steps))
+            yield from of_custom(block, row, (numbers for numbers, _ in batches))
 
 
-def _steps(batches: Batches, row: int) -> Iterator[tuple[Array, Array | None]]:
-    """Yield the indices of each batch of a client, and the seeds of its samples."""
-    for step, size in enumerate(filter(None, batches.sizes[row].tolist())):
-        seeds = None if batches.draws is None else batches.draws[row, step, :size].reading_seeds
-        yield batches.index[row, step, :size], seeds
+def _sample_numbers(samples: Samples) -> Tensor:
+    """Return int64[n, m] on the host: the number of sample j of client i in its source."""
+    pool = samples.pool_x
+    # An attack marks a sample that it changes by adding the pool's length to its position. The same sample is read.
+    positions = samples.index % len(pool)
+    if isinstance(pool, LazySamples):
+        return pool.rows.numbers[on_host(positions)]
+    return on_host(pool[positions])
+
+
+def _batches_of_client(
+    passes: Sequence[Batches], row: int, client_numbers: Tensor
+) -> Iterator[tuple[Tensor, Array | None]]:
+    """Yield the numbers int64[b] of each batch of a client, and the seeds[b] of their random transforms, if any."""
+    for batches in passes:
+        sizes = [size for size in batches.sizes[row].tolist() if size]  # 0 after the client's last step
+        for step, size in enumerate(sizes):
+            seeds = None if batches.draws is None else batches.draws[row, step, :size].reading_seeds
+            yield client_numbers[batches.index[row, step, :size]], seeds

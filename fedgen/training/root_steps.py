@@ -1,7 +1,5 @@
 """Gives the server as many local steps on its root samples as the clients take on theirs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -1,7 +1,5 @@
 """Learning-rate schedules: the factor of the optimiser's lr in a round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

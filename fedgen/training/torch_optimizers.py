@@ -1,7 +1,5 @@
 """Optimisers of `torch.optim`, and functions that create one, as client optimisers."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

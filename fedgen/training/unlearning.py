@@ -5,8 +5,6 @@ Sources: B. Wang et al., Neural Cleanse, 2019 (a mask and a pattern for each cla
 weighting of triggers and the margin are fedgen's own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The learner of a run with custom code, which records the settings of [training] that the code uses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields
 from typing import ClassVar

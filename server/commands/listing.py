@@ -1,7 +1,5 @@
 """Documents registry and configuration: a listing, and tables of keys."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

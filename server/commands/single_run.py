@@ -1,7 +1,5 @@
 """Commands for what comes before and after a run: describe, doctor, predict, sample, export, audit."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex
@@ -274,6 +272,7 @@ def add_sample_commands(add: Add) -> None:
     export.add_argument(
         "--with-keys", action="append", default=[], metavar="FILE", help="copy this source file although it has a key"
     )
+    export.add_argument("--with-rare-categories", action="store_true", help="export although it names rare categories")
     for command in (sample, export):
         command.add_argument("--best", action="store_true", help="use the round with the best validation metric")
 
@@ -313,7 +312,15 @@ def _export(parsed: argparse.Namespace) -> int:
     from fedgen.server.store.file_names import CARD, CODE, KIND, README
     from fedgen.server.store.run_folder import read_object
 
-    folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter, parsed.with_keys)
+    folder = export(
+        parsed.folder,
+        parsed.out,
+        parsed.best,
+        parsed.client,
+        parsed.adapter,
+        parsed.with_keys,
+        parsed.with_rare_categories,
+    )
     if (folder / CODE).exists():
         print(f"Wrote {folder}. {folder / README} says what it needs, and has the lines that use it.")
         return 0

@@ -1,7 +1,5 @@
 """Images for a first experiment: boats, fish, houses and trees, drawn at random, the same in every call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Short experiment files that are ready to run, one for each purpose: `fedgen init --for PURPOSE`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command that tests aggregation rules against a suite of attacks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys
@@ -11,6 +9,7 @@ from fedgen.server.commands.studies import (
     add_change_options,
     add_json_option,
     add_run_config,
+    add_worker_options,
     parse_runs_at_once,
     parse_seeds,
 )
@@ -49,10 +48,7 @@ def add_stress(add: Add) -> None:
     stress.add_argument(
         "--out", metavar="DIR", help="folder of the test; its finished runs are reused (default: runs/NAME-stress)"
     )
-    stress.add_argument(
-        "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
-    )
-    stress.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, whose workers the runs share")
+    add_worker_options(stress)
     add_change_options(stress)
     add_json_option(stress)
 

@@ -1,7 +1,5 @@
 """What qualifies a value of a table: missing seeds, early stops, privacy and bad outcomes, for all formats."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Adds to a table the costs, such as rounds or bytes, that its runs needed to reach a target."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

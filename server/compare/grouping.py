@@ -1,7 +1,5 @@
 """Groups and orders runs, rows and settings by a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 
 

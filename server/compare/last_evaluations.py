@@ -1,7 +1,5 @@
 """Metrics such as `last_5_accuracy`: the mean of a metric over the last evaluations of a run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

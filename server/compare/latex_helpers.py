@@ -1,7 +1,5 @@
 """The pieces of LaTeX that all tables share."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Lists the runs and studies of a folder."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf

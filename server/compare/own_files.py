@@ -1,7 +1,5 @@
 """Keeps studies and comparisons from replacing files that fedgen did not write, such as a manuscript in paper.tex."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

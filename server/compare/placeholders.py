@@ -4,8 +4,6 @@ The study's index has their settings as they were written, such as cohort = "aut
 the most similar run that has begun. A run's *changes* are the settings in which it differs from the study's first run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A run that equals another in settings, data and code is a *repeat*, and only one
 its study has dropped it: after a sweep over lr = [0.1, 1] is narrowed to [0.1], the run with lr = 1 is an earlier one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -27,6 +25,7 @@ from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested_settings import (
     RATE,
     automatic_settings,
+    read_written,
     requested_settings,
     with_default_scaling_as_true,
 )
@@ -194,6 +193,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
         requested=requested_settings(stored),
+        written=read_written(stored),
         has_stop_event=any(map(stored.has_event, OF_LAST_ROUND)),
         automatic=automatic_settings(stored),
         further_hashes=_further_hashes(stored),

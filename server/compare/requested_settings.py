@@ -1,9 +1,8 @@
 """Recovers settings as the user wrote them, so that tables do not tell runs apart by what fedgen has derived.
 
-In resolved.toml, the rule "auto" has become the rule `EXPANDED_AUTO` with further wrappers and a number for f.
+The aggregation rule "auto" is a shorthand. In resolved.toml, it has become the rule "voices", further wrappers, and a
+number for f, the bound on the attackers.
 """
-
-from __future__ import annotations
 
 import re
 import tomllib
@@ -21,6 +20,7 @@ INTERVAL, RATE = "federation.evaluate_every", "training.optimizer.lr"
 SCALING_KEYS = ("data.standardise", "data.standardise_targets")
 
 EXPANDED_AUTO = "voices"
+"""The rule behind "auto": a weighted geometric median in which colluding updates share one vote, or "voice"."""
 
 WRAPPERS = ("aggregation.wrappers", "training.wrappers")
 """The lists to which "auto" appends its own wrappers, after those of the user."""
@@ -29,7 +29,7 @@ WRAPPERS = ("aggregation.wrappers", "training.wrappers")
 def automatic_settings(run: StoredRun) -> frozenset[str]:
     """Return the settings that a run has derived. Under the rule "auto", versions up to 0.4 wrote f = 0 for that."""
     automatic = run.automatic_settings
-    if get(_read_written(run), INTERVAL) == "auto":
+    if get(read_written(run), INTERVAL) == "auto":
         automatic |= {INTERVAL}
     written = {} if AUTOMATIC in run.environment else _written_with_auto_rule(run)
     return automatic | {BOUND} if written and not get(written, BOUND) else automatic
@@ -37,17 +37,18 @@ def automatic_settings(run: StoredRun) -> frozenset[str]:
 
 def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
     """Write a default scaling as true, whatever it has resolved to, so that runs of all versions share a row."""
-    written = _read_written(run)
+    written = read_written(run)
     defaults = [key for key in SCALING_KEYS if get(written, key) == "default"]
     for key in defaults:
         if get(config, key) in ("model", "weights"):
             config = put(config, key, True)
+    config = put(config, "data.scaling_reading", 1)  # which hardly ever makes a difference
     # The readings of `model.weights` differ only under written values. Version 0.10 took `compute_loss` for false.
     is_read_alike = len(defaults) == len(SCALING_KEYS) and not get(config, "training.compute_loss")
     return put(config, "model.weights_reading", 1) if is_read_alike else config
 
 
-def _read_written(run: StoredRun) -> Table:
+def read_written(run: StoredRun) -> Table:
     """Return the experiment as it was written, or {} if it is missing or damaged."""
     try:
         return tomllib.loads(read_utf8(run.folder / EXPERIMENT))
@@ -59,7 +60,7 @@ def _written_with_auto_rule(run: StoredRun) -> Table:
     """Return the experiment as it was written if its rule is "auto", and otherwise {}."""
     if get(run.config, f"{RULE}.name") != EXPANDED_AUTO:
         return {}
-    written = _read_written(run)
+    written = read_written(run)
     return written if name_of(get(written, RULE)) == "auto" else {}
 
 

@@ -3,8 +3,6 @@
 Where a table shows f = "auto", or just the rule "auto", these files have f = 2 and the wrappers that the rule added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The table with one row per run, from which runs.csv and `Study.frame` are made."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedgen.files.keys import get

@@ -1,7 +1,5 @@
 """Groups the warnings of several runs, so that each is stated once, with the runs that it concerns."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Removes the cells of the user's data from an error, for the tables and pages of a study, which are shared."""
 
-from __future__ import annotations
-
 import re
 
 QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""

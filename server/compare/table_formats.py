@@ -1,7 +1,5 @@
 """Writes a table of runs as text, CSV, Markdown or LaTeX."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from fedgen.files import delimited

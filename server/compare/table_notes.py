@@ -3,25 +3,25 @@
 A note names its rows as briefly as it can: "In every row", "In the runs with Krum," or "In 2 of 6 rows (...)".
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
 from fedgen.server.compare.differences import UNSET, is_within
 from fedgen.server.compare.grouping import group_by
-from fedgen.server.compare.labels import label_of, named_value
+from fedgen.server.compare.labels import label_of, named_value, value_name
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
 from fedgen.server.compare.requested_settings import BOUND, RATE
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.shared_errors import without_cells
+from fedgen.server.compare.stated_parameters import ATTACK, COMPONENTS, PARTITION, stated_components
 from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.formatting import (
@@ -38,6 +38,7 @@ from fedgen.server.formatting import (
 from fedgen.server.store.privacy_guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.settings.choice import name_of
+from fedgen.settings.display_names import setting_in_words
 from fedgen.settings.predicates import is_gossip, uses_spsa
 
 MAX_REASONS = 5
@@ -60,6 +61,7 @@ def table_notes(table: RunTable) -> list[str]:
     """Return the remarks besides the legend, the missing results and the warnings, which a page shows elsewhere."""
     return [
         *(table.choice.sentences if table.choice else ()),
+        *component_notes(table),
         *attack_notes(table),
         *auto_rule_notes(table),
         *automatic_value_notes(table),
@@ -87,6 +89,44 @@ def legend_of(table: RunTable) -> str:
     for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
         sentences.append(f"{upper_first(in_words(match[0]))} is the mean over the last {match['count']} evaluations.")
     return " ".join([*sentences, *describe_scoring(table.runs, table.metrics)])
+
+
+def component_notes(table: RunTable, keys: Sequence[str] = COMPONENTS) -> list[str]:
+    """State the components with the parameters that no column shows, and in any case the attack and the partition."""
+    notes = []
+    for key in keys:
+        noun = setting_in_words(key, "", key.rpartition(".")[2])
+        rows_by_text = group_by(table.rows, partial(_describe_component, key))
+        new = [text for text, rows in rows_by_text.items() if text and _adds_to_table(key, text, rows[0].runs[0])]
+        is_column = key in table.names and not any(run.study_labels.values(key) for run in table.runs)
+        if new and (is_column or len(rows_by_text) == 1):  # then it is clear which rows they concern
+            texts = [*filter(None, rows_by_text)]
+            plural = "s" if len(texts) > 1 and not noun.endswith("s") else ""
+            notes.append(f"{upper_first(noun)}{plural}: {join_words(texts)}.")
+        else:
+            verb = "are" if noun.endswith("s") else "is"
+            notes += [f"In {name_rows(table, rows_by_text[text])} the {noun} {verb} {text}." for text in new]
+    return notes
+
+
+def _describe_component(key: str, row: Row) -> str:
+    """Return the name of a row's component with the parameters to state, or "" if it has none at this key."""
+    run = row.runs[0]
+    label = label_of(stated_components(run, key, with_strength=True))
+    is_unused = label == "none" or (key == ATTACK and not get(run.config, "byzantine.clients"))
+    return "" if is_unused else value_name(key, label, run.config)
+
+
+def _adds_to_table(key: str, text: str, run: Run) -> bool:
+    """Return whether the description of a run's component says something that the columns do not."""
+    if key in run.names:
+        return any(parameter not in _parameters_in(run.names[key]) for parameter in _parameters_in(text))
+    has_parameter_column = any(is_within(column, key) for column in run.names)
+    return bool(_parameters_in(text)) or has_parameter_column or key in (ATTACK, PARTITION)
+
+
+def _parameters_in(name: str) -> list[str]:
+    return re.findall(r"(?:\(|, )([^,()]+)", name)
 
 
 def attack_notes(table: RunTable) -> list[str]:

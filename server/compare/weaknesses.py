@@ -1,7 +1,5 @@
 """Says what the metrics of a comparison were measured on, and what makes it weak."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedgen.basics.notes import Topic

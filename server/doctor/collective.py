@@ -1,7 +1,5 @@
 """The part of `fedgen doctor --gpu` that tests the collective transport: all GPUs must reach the hash of one."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A GPU passes if its two runs have the same hash, and its model is within a relat
 The exit code is 0 if all checks pass, 1 if one fails, and 2 if there is no GPU.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """Examines a machine, and every node of a cluster: what is wrong for a run, and how to fix it."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os
@@ -22,15 +20,13 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.files.folders import files_below
 from fedgen.machine import linux, transformers_version
-from fedgen.server.store.run_folder import ray_parent
+from fedgen.server.store.run_folder import LONGEST_TEMP, ray_parent
 
 State = Literal["ok", "warning", "problem"]
 MARKS: dict[State, str] = {"ok": "✓", "warning": "▲", "problem": "✕"}
 
 PACKAGES = ("torch", "ray", "numpy", "scipy", "pydantic", "safetensors", "flwr", "grpcio", "prometheus-client")
 LEAST_MEMORY, LEAST_DISK, LEAST_SHARED = 2 * 2**30, 2**30, 2**28
-LONGEST_TEMP = linux.longest_socket_path() - 84
-"""Longest path of the temporary folder: Ray's sockets are 84 characters deeper."""
 ANSWER_S = 120
 """The timeout for a node's checks."""
 

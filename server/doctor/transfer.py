@@ -1,7 +1,5 @@
 """The part of `fedgen doctor --gpu` that sends large tensors between all GPUs, also after the loss of a worker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import closing, suppress

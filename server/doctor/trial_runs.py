@@ -1,7 +1,5 @@
 """Trial runs, whose progress and warnings would only clutter the doctor's findings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

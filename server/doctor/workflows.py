@@ -3,8 +3,6 @@
 Each runs in a new process, as a user's script would: whether a process may fork depends on what it has done before.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """A figure with its caption and description, in every output format."""
 
-from __future__ import annotations
-
 import io
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Curves, and amounts that are stacked, over the rounds or another axis."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -129,9 +127,12 @@ def by_round(series: Mapping[str, Series], label: str, *, percent: bool = False,
         )
         for name, (rounds, values) in series.items()
     ]
-    values = np.concatenate([np.asarray(line.y) for line in lines])
-    steep = bool(values.size) and values.min() > 1e-12 and values.max() / 1000 > values.min()
-    return curves(lines, label, log=log or bool(steep))
+    return curves(lines, label, log=log or is_steep(np.concatenate([np.asarray(line.y) for line in lines])))
+
+
+def is_steep(values: NDArray[np.float64]) -> bool:
+    """Return whether positive values differ so much that they need a logarithmic axis."""
+    return bool(values.size and values.min() > 1e-12 and values.max() / 1000 > values.min())
 
 
 def stacked_bars(

@@ -1,7 +1,5 @@
 """A figure of a graph, with peers in one colour or coloured by a value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The frame of every HTML page: one template with its style, and the figures in it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A plot: a frame of a canvas with two axes, and what is drawn between them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, floor, isclose, log, log10

@@ -1,7 +1,5 @@
 """Verifies an exported adapter as its user loads it: with `PeftModel.from_pretrained`, on a newly loaded base model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass

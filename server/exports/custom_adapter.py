@@ -1,7 +1,5 @@
 """The adapter of a model of transformers or peft that the user's own code has made."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes the example program of a model card, which predicts with the exported folder."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

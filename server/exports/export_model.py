@@ -6,8 +6,6 @@ Hugging Face model is exported for transformers only. A custom tokenizer is not 
 adapter is not verified.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -46,7 +44,7 @@ from fedgen.server.exports.model_card import LIMIT, measured_on, model_of_mlflow
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.private_card import public_metrics, public_origin
 from fedgen.server.exports.prompted import PromptedExport
-from fedgen.server.exports.rare_categories import warn_of_rare_categories
+from fedgen.server.exports.rare_categories import check_rare_categories
 from fedgen.server.exports.source_excerpt import excerpt
 from fedgen.server.exports.standalone import ExportedModel
 from fedgen.server.exports.torch_program import VERSION, layers_of, program_of, source_of
@@ -97,15 +95,27 @@ NOTICE_OF_OWN = (
 
 
 def export_model(
-    run: Path, folder: Path, best: bool = False, client: str | int | None = None, with_keys: Collection[str] = ()
+    run: Path,
+    folder: Path,
+    best: bool = False,
+    client: str | int | None = None,
+    with_keys: Collection[str] = (),
+    with_rare_categories: bool = False,
 ) -> Path:
     """Write a run's weights, preprocessing, card and a Python file that uses them. Return the folder."""
     check_new_folder(folder)
     with cuda_as_host(bool(gpu_of_custom_model(run))):
-        return _export_model(run, folder, best, client, with_keys)
+        return _export_model(run, folder, best, client, with_keys, with_rare_categories)
 
 
-def _export_model(run: Path, folder: Path, best: bool, client: str | int | None, with_keys: Collection[str]) -> Path:
+def _export_model(
+    run: Path,
+    folder: Path,
+    best: bool,
+    client: str | int | None,
+    with_keys: Collection[str],
+    with_rare_categories: bool,
+) -> Path:
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
     if isinstance(trained.module, Pretrained) and trained.module.is_custom:
@@ -124,7 +134,7 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None,
         files |= sources
     if not described:
         raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
-    return write_model(folder, trained, (files, described), origin, warn_of_rare_categories(run))
+    return write_model(folder, trained, (files, described), origin, check_rare_categories(run, with_rare_categories))
 
 
 def _check_no_keys(sources: Mapping[str, bytes], allowed: Collection[str]) -> None:

@@ -1,7 +1,5 @@
 """Writes the README (model card) of an exported model."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

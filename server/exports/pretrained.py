@@ -1,7 +1,5 @@
 """The files that Hugging Face transformers needs besides the weights to open an exported folder."""
 
-from __future__ import annotations
-
 import json
 from copy import deepcopy
 from pathlib import Path

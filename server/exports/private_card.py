@@ -4,8 +4,6 @@ The lists lack what depends on the clients' samples without noise: hashes, sampl
 settings that fedgen resolves from the data, such as `training.block`, and the seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Any
 

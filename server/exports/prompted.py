@@ -1,7 +1,5 @@
 """Exports a prompted classifier as an ordinary language model of transformers, with its tokenizer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory

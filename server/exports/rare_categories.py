@@ -1,8 +1,7 @@
-"""Warns that an export names rare categories, which a table's run has if it keeps them or continues an earlier one."""
-
-from __future__ import annotations
+"""Finds the rare categories that an export would name. A run has them if it keeps them, or inherits its features."""
 
 import warnings
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,27 +9,35 @@ from typing import Any
 import torch
 
 from fedgen.basics.amounts import quote_names
+from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.encoded import Encoded
 from fedgen.errors import SettingError
 from fedgen.federation.data.reading import build_source
 from fedgen.files.categories import MIN_CATEGORY_ROWS
-from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.files.table import matching_name
+from fedgen.server.run.loop_choice import deployment_of
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store.file_names import COLUMNS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.settings.experiment import data_folder_of
 
 
-def warn_of_rare_categories(run: Path) -> dict[str, Any]:
-    """Warn if the features of a run have rare categories, and return its columns.json without them."""
+def check_rare_categories(run: Path, are_accepted: bool) -> dict[str, Any]:
+    """Warn if the features of a run have rare categories, and return its columns.json without them.
+
+    A run with sites has not chosen to keep them, so its export raises SettingError instead.
+    """
     stored = StoredRun(run)
     schema = dict(stored.contents(COLUMNS))
+    if are_accepted:
+        return schema
+    experiment = Recorded.read(run).experiment({})
+    deployment_of(experiment).check_export(run, experiment)
     named = _inferred_categories(stored)
     if not named:
         return schema
-    experiment = Recorded.read(run).experiment({})
     source = build_source(experiment)
     table: Any = source.inner() if isinstance(source, Encoded) else source
     categorical, keep = ({matching_name(name, named) for name in names} for names in (table.categorical, table.keep))
@@ -40,7 +47,7 @@ def warn_of_rare_categories(run: Path) -> dict[str, Any]:
     if not named:
         return schema
 
-    frequent = _frequent_categories(table, data_folder(experiment.runtime.data_dir))
+    frequent = _frequent_categories(table, data_folder_of(experiment))
     rare = [name for name, categories in named.items() if not categories <= (frequent or {}).get(name, set())]
     if rare:
         unwanted = "such columns in data.dataset.keep" if kept & {*rare} else "model.weights and data.dataset.reading"
@@ -82,11 +89,22 @@ def _frequent_categories(table: Source, folder: Path) -> dict[str, set[str]] | N
         return None
     if dataset.schema is None:
         return None
-    rows = torch.cat([dataset.x[:], dataset.test_x[:]]).sum(0).tolist()
-    return {
-        column.name: {
-            name for index, name in enumerate(column.categories, column.first) if rows[index] >= MIN_CATEGORY_ROWS
+    frequent: dict[str, set[str]] = {}
+    for (column, name), rows in category_rows(dataset, torch.cat([dataset.x[:], dataset.test_x[:]])).items():
+        if rows >= MIN_CATEGORY_ROWS:
+            frequent.setdefault(column, set()).add(name)
+    return frequent
+
+
+def category_rows(dataset: Dataset, x: torch.Tensor) -> Counter[tuple[str, str]]:
+    """Return {(feature column, category): its rows} among the samples x[s, d] of a table."""
+    rows = ((dataset.scaling.restored(x) if dataset.scaling else x) > 0.5).sum(0).tolist()
+    columns = dataset.schema.columns if dataset.schema else ()
+    return Counter(
+        {
+            (column.name, name): rows[index]
+            for column in columns
+            if column.role == "feature" and column.kind == "category"
+            for index, name in enumerate(column.categories, column.first)
         }
-        for column in dataset.schema.columns
-        if column.role == "feature" and column.kind == "category"
-    }
+    )

@@ -1,7 +1,5 @@
 """Extracts functions of fedgen into standalone modules for exported folders."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import defaultdict

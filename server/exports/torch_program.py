@@ -1,18 +1,17 @@
 """A module of any kind as a program of torch.export."""
 
-from __future__ import annotations
-
-import inspect
 import io
 import json
 import warnings
 from collections.abc import Sequence
 from contextlib import redirect_stderr
+from inspect import unwrap
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.annotations import annotations_as_text, signature_of
 from fedgen.basics.json_types import Json
 from fedgen.basics.sharing.masking import mask_settings
 from fedgen.custom.bugs import raise_if_bug
@@ -40,7 +39,8 @@ def program_of(module: nn.Module, *inputs: Tensor) -> tuple[bytes, bool] | None:
             # torch prints the whole graph when tracing fails
             with torch.no_grad(), warnings.catch_warnings(), redirect_stderr(io.StringIO()):
                 warnings.simplefilter("ignore")
-                program = torch.export.export(module, batch, dynamic_shapes=dimensions)
+                with annotations_as_text(unwrap(type(module).forward)):
+                    program = torch.export.export(module, batch, dynamic_shapes=dimensions)
                 _without_traces(program)
                 buffer = io.BytesIO()
                 torch.export.save(program, buffer)
@@ -101,7 +101,7 @@ def _settings(layer: nn.Module) -> dict[str, Json] | None:
     if getattr(nn, kind.__name__, None) is not kind or [*layer.children()]:
         return None
     settings: dict[str, Json] = {}
-    for name in inspect.signature(kind).parameters:
+    for name in signature_of(kind).parameters:
         if name in ELSEWHERE:
             continue
         if name not in {*vars(layer), *layer._parameters}:

@@ -1,7 +1,5 @@
 """Compares the outputs of an exported folder with those of its run, and removes a folder that fails."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

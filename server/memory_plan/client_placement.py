@@ -4,8 +4,6 @@ In either memory, it may take half of what the rounds leave free. That is measur
 share a machine give way to each other. The place never changes a result.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from fedgen.federation import Federation

@@ -4,8 +4,6 @@ Blocks are added pairwise in a fixed order, so a node can only add complete grou
 eight blocks it sends one partial sum, and with the first seven it sends three.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import ceil

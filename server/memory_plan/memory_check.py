@@ -1,7 +1,5 @@
 """Refuses a run on one machine whose models cannot fit into its memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fedgen.basics.amounts import human_bytes

@@ -1,7 +1,5 @@
 """Counts the host memory of a model that the experiment holds as an object."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import nn

@@ -5,8 +5,6 @@ stays. The factors count the copies that the code makes; tests compare them with
 torch's CUDA allocator.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -36,7 +34,7 @@ from fedgen.server.rounds.metrics.held_out_evaluation import PEERS_PER_TASK
 from fedgen.server.rounds.storage.node_storage import assign_home_nodes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 from fedgen.settings.stored_parts import engines_with
-from fedgen.training.engines.cuda_graphs import recorded_bytes
+from fedgen.training.engines.vmap import graph_bytes
 
 PERTURBED_BYTES = 1 << 24
 """The weights that SPSA perturbs at a time if Triton is missing."""
@@ -50,6 +48,7 @@ class Use(Enum):
 
     DATA = "data set"
     GENERATED = "generated samples"
+    SCORING = "scoring of samples"
     WEIGHTS = "model and server"
     ACTIVATIONS = "activations"
     GRAPHS = "CUDA graphs"
@@ -151,7 +150,7 @@ class WorkerMemory:
         steps = (
             {training.steps} if training.steps else {ceil(n / training.batch_size) for n in federation.counts.tolist()}
         )
-        return recorded_bytes(self._model_bytes, self._block_clients, (max(steps) > 1) + (len(steps) > 1))
+        return graph_bytes(self._model_bytes, self._block_clients, (max(steps) > 1) + (len(steps) > 1))
 
     def _replica_phases(self) -> list[Parts]:
         """SPSA perturbs the module's own weights. Without Triton, that takes about five copies of a chunk."""
@@ -184,7 +183,10 @@ class WorkerMemory:
         """Return what is held while the last block trains, the phases of aggregation, and what is held after it."""
         blocks = ceil(self._own_clients / self._block_clients)
         if not self.workers:
-            return _parts(sums=int(log2(blocks)) * self._sum_bytes), [], _parts(sums=self._sum_bytes)
+            block_bytes = self._block_clients * self._row_bytes
+            waiting = min(blocks - 1, self._room_for_waiting_bytes // block_bytes)  # these are not summed yet
+            held = _parts(sums=int(log2(blocks - waiting)) * self._sum_bytes, updates=waiting * block_bytes)
+            return held, [], _parts(sums=self._sum_bytes)
         groups = ceil(blocks / self._group_blocks)
         earlier = _parts(sums=(groups - 1 + log2(self._group_blocks)) * self._sum_bytes)
         subtrees = blocks.bit_count()
@@ -193,6 +195,11 @@ class WorkerMemory:
             sums=(subtrees + (groups > subtrees)) * self._sum_bytes, transit=2 * subtrees * self._sum_bytes
         )
         return earlier, [adding, exchange], Counter()
+
+    @property
+    def _room_for_waiting_bytes(self) -> int:
+        """The most that the updates of earlier blocks take while they share the wait for a GPU with the last."""
+        return self._on_gpu * (self.federation.experiment.training.gpu_budget_mb << 20)
 
     def _transposed(self) -> tuple[Parts, list[Parts], Parts]:
         """Like `_summed`, for a rule or an attack that reads the updates.
@@ -326,7 +333,9 @@ class WorkerMemory:
             model.skeleton, model.layout, self.federation.dataset.test_x
         )
         stacked_bytes = min(models * one_model_bytes, 8 * functional.MAX_OUTPUT_VALUES) if is_stacked else 0
-        return _parts(activations=max(one_model_bytes, stacked_bytes))
+        evaluator = self.federation.method.state_evaluator() if self._on_gpu else None
+        scoring_bytes = 0 if evaluator is None else evaluator.gpu_bytes(self.federation.real_count)
+        return _parts(activations=max(one_model_bytes, stacked_bytes), scoring=scoring_bytes)
 
     def _transit_bytes(self) -> float:
         """Return the bytes that a rank sends and receives in its largest exchange."""

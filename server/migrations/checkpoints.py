@@ -1,7 +1,5 @@
 """Adds to a restored checkpoint what earlier versions did not store, so that the loops know only today's state."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,17 +1,14 @@
 """Gives a run the code page that versions up to 0.9 guessed for its files, and recorded only in their notes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.files.folders import data_folder
 from fedgen.files.keys import get, put
 from fedgen.files.text import read_text
 from fedgen.server.store.stored_warnings import events_with
-from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.experiment import Experiment, data_folder_of, with_values
 from fedgen.settings.predicates import dataset_before_encoding
 from fedgen.settings.text_encoding import encoding_key
 
@@ -39,7 +36,7 @@ def _needs_code_page(experiment: Experiment) -> bool:
     parameters = dict(dataset_before_encoding(experiment.model_dump(include={"data"})))
     try:
         source = registry.build("dataset", parameters.pop("name"), parameters)
-        paths = source.file_paths(data_folder(experiment.runtime.data_dir))
+        paths = source.file_paths(data_folder_of(experiment))
     except SettingError:  # whatever needs the data reports it
         return False
     is_needed = False

@@ -3,8 +3,6 @@
 A run records the names of all corrections when it begins. It therefore began with each fault that it does not name.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Callable
@@ -35,6 +33,7 @@ from fedgen.settings.choice import name_of
 from fedgen.settings.label_kinds import WITH_KIND, has_threshold, is_regression_loss
 from fedgen.settings.predicates import (
     BANKING77_TEST,
+    DENSE_MODELS,
     dataset_before_encoding,
     has_privacy,
     is_gossip,
@@ -461,6 +460,22 @@ def _has_fused_adamw_in_reference(run: StoredRun) -> bool:
     return bool(is_fused and training == ("reference", "adamw"))
 
 
+def _has_narrow_column(run: StoredRun) -> bool:
+    scaling = run.contents(PREPARATION).get("scaling")
+    if not (scaling and reads_table(run.config) and get(run.config, "data.standardise") == "model"):
+        return False
+    is_narrow = any(abs(mean) > 1e5 * size for mean, size in zip(scaling["mean"], scaling["deviation"], strict=True))
+    return is_narrow and get(run.config, "model.name") in DENSE_MODELS
+
+
+def _scales_by_declared_range(run: StoredRun) -> bool:
+    """Versions before 0.11 measured the targets, and their runs have true in place of "model"."""
+    targets = [column for column in run.contents(COLUMNS).get("columns", ()) if column["role"] == "target"]
+    has_range = any(column.get("declared") and "low" in column and "usual" not in column for column in targets)
+    is_scaled = get(run.config, "data.standardise_targets") == "model"
+    return has_range and is_scaled and not has_privacy(run.config)
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -717,6 +732,18 @@ CORRECTIONS: tuple[Correction, ...] = (
         lambda run: get(run.config, "runtime.sites") and get(run.contents(PREPARATION), "targets.scaling"),
     ),
     VALIDATION_AT_SITES,
+    Correction(
+        "narrow_column",
+        "one narrow column made the run scale all columns in the data, so the saved weights lack that scaling",
+        _has_narrow_column,
+        is_kept=True,
+    ),
+    Correction(
+        "declared_targets",
+        "the declared range scaled the targets, which spoils the fit if it is far wider than their spread",
+        _scales_by_declared_range,
+        is_kept=True,
+    ),
 )
 """All corrections, oldest first."""
 

@@ -1,7 +1,5 @@
 """Keeps the real samples that versions before 0.10 have logged out of new reports of their runs."""
 
-from __future__ import annotations
-
 import re
 
 from fedgen.basics.sharing.public_data import PUBLIC_DATASETS

@@ -4,8 +4,6 @@ Such a run has recorded the hash of its samples as a custom module would get the
 files do not show whether these samples were wrong for its model, so a resume looks at the data, and records the faults.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import torch

@@ -5,8 +5,6 @@ list of libraries with threads is complete, so every fork is watched, and a proc
 spawns from then on.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal
@@ -153,6 +151,7 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
     try:
         # The inherited exit handlers would clean up what the parent still uses.
         atexit._clear()
+        forget_parents_processes()
         end_with_parent()
         if os.getppid() != parent:  # the parent ended before that took effect
             os._exit(code)
@@ -180,6 +179,22 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
+
+
+def forget_parents_processes() -> None:
+    """Make `multiprocessing` in a new fork forget the parent's processes, for which only the parent can wait.
+
+    The fork then starts a fork server of its own when it needs one, as for a DataLoader with workers.
+    """
+    if process := sys.modules.get("multiprocessing.process"):
+        process._children.clear()
+    if tracker := sys.modules.get("multiprocessing.resource_tracker"):
+        tracker._resource_tracker._pid = None  # the first releases of Python 3.14 would wait for it at exit
+    if forkserver := sys.modules.get("multiprocessing.forkserver"):
+        server = forkserver._forkserver
+        if server._forkserver_pid is not None:
+            os.close(server._forkserver_alive_fd)
+            server._forkserver_pid = server._forkserver_address = server._forkserver_alive_fd = None
 
 
 def detach_descriptors(keep: Callable[[int, int], bool]) -> None:

@@ -1,7 +1,5 @@
 """Assigns work to nodes. Placement changes the traffic of a round, never its result."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate

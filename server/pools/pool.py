@@ -1,7 +1,5 @@
 """The interface of worker pools, which compute blocks, and the serial pool."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Rows that stay with the workers, cut into a few wide stripes of columns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Self

@@ -1,7 +1,5 @@
 """The limits that a container or `ulimit` sets for this process: memory, open files, processes and file size."""
 
-from __future__ import annotations
-
 import errno
 import resource
 

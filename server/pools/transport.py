@@ -1,7 +1,5 @@
 """The three ways in which large tensors move between workers: broadcasting, summing and transposing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import itemgetter

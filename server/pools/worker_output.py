@@ -1,7 +1,5 @@
 """Records what a Ray worker prints and warns, so that the coordinator can show and store it."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys
@@ -12,8 +10,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from fedgen.basics.context_variables import set_within
 
 
 @dataclass(frozen=True)
@@ -124,14 +120,14 @@ _STDOUT_IS_RESERVED = ContextVar("stdout_is_reserved", default=False)
 @contextmanager
 def copying_output(listener: Listener) -> Iterator[None]:
     """Also give the listener the text that is shown in the block."""
-    with set_within(_LISTENERS, (*_LISTENERS.get(), listener)):
+    with _LISTENERS.set((*_LISTENERS.get(), listener)):
         yield
 
 
 @contextmanager
 def reserving_stdout(is_reserved: bool) -> Iterator[None]:
     """Show all output on stderr in the block if stdout `is_reserved`, as for `--json`."""
-    with set_within(_STDOUT_IS_RESERVED, is_reserved):
+    with _STDOUT_IS_RESERVED.set(is_reserved):
         yield
 
 

@@ -1,7 +1,5 @@
 """The records that both worker pools use: a worker's setup, and the blocks of a call."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Sentences of the report on how an attack fared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

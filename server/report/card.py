@@ -1,7 +1,5 @@
 """A run as a small card of HTML, for notebooks: its state, the curve of its leading metric, its folder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape

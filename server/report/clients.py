@@ -1,7 +1,5 @@
 """The clients in a report: a table of them, the worst first, and why updates were rejected and clients failed."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The metrics of a report against bytes or simulated time, and the cost of reaching a target."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The layout of a run's exhibits in the report: headings, paragraphs, tables, figures."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses the figures of a report, with their names, captions and descriptions."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

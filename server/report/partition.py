@@ -1,7 +1,5 @@
 """The figure of the data partition, samples of each client by class, label or target, with its sentences."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`fedgen topology`: a graph as a figure and as numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Plans: several blocks that one worker computes in one call, so that the calls do not grow with the clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from fedgen.server.pools.pool import BlockFailure

@@ -9,8 +9,6 @@ This is also the one place that decides whether a round is the last. There are t
   concludes too. The state is evaluated again only if that has changed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

@@ -6,8 +6,6 @@ A *table* is a tensor with a row for each of the N gossip peers. On a cluster it
 nodes, and this process has only references to them.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

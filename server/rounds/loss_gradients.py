@@ -1,7 +1,5 @@
 """Computes the loss gradients that a rule or an attack needs, as tasks of workers, which have the samples and GPUs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

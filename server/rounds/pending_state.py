@@ -5,8 +5,6 @@ A round that fails must change nothing, so it commits at its end. Its evaluation
 On a cluster, a tensor of client state may be `Sharded`: it then only refers to rows that stay on the nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 

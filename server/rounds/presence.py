@@ -14,8 +14,6 @@ the results of a run cover, are the honest members. For example, one peer goes t
     4       trains       4             a member
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

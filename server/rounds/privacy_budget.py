@@ -5,8 +5,6 @@ method's own noise, and for that of the privacy mechanism: per noisy aggregate, 
 is repeated after a crash draws new noise, so each *attempt* is charged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf

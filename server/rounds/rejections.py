@@ -3,8 +3,6 @@
 Those of honest clients point to a fault of the training itself, and those of attackers to a defence besides the rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path

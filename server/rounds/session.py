@@ -7,8 +7,6 @@ In gossip, the state has *tables*: tensors with a row for each of the N peers. O
 means that its rows stay on the nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

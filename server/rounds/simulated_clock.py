@@ -1,7 +1,5 @@
 """Reads and records the simulated time, for server-based rounds and for gossip."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`runtime.backend = "auto"`: where the blocks of a run are computed. On CPUs the result does not depend on it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The best round of a run with its model and generators, and early stopping: both follow one metric."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Kills workers on purpose (`--chaos`), to demonstrate fault tolerance."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,10 +1,9 @@
 """`fedgen.check` and `fedgen.load_data`, for scripts that prepare several runs, and the steps of `--check`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 
 from fedgen import registry
@@ -56,7 +55,7 @@ def load_data(experiment: Experiment) -> Dataset:
     dataset = trained_on = load_dataset(pinned).dataset
     if dataset.is_standardised and experiment.data.standardise not in WRITTEN:
         dataset = read_dataset(pinned)
-        dataset = dataset.single() if trained_on.model_scaling.inputs else dataset
+        dataset = replace(dataset, shift=trained_on.shift).shifted() if trained_on.model_scaling.inputs else dataset
         vars(dataset)["sha256"] = trained_on.sha256
     if dataset.file_order is None or experiment.data.legacy_order:
         return dataset

@@ -1,7 +1,5 @@
 """The checkpoint schedule: every so many rounds, or by the time that the run and its checkpoints take."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Between rounds, the coordinator's run state consists of remote tensors. Checkpoi
 A task of the pool would end the group, and that state with it, so all work between rounds is a command to the group.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

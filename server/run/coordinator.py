@@ -1,7 +1,5 @@
 """Builds the federation of the coordinator, which leaves the GPUs and the preparation of a GPU run to Ray's workers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

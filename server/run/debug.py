@@ -5,8 +5,6 @@ floating-point buffers and frozen parameters, and does not store `model.output_k
 unusual labels remains, and two calls of `training.compute_loss` that find the names of its scalars.
 """
 
-from __future__ import annotations
-
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment, with_values

@@ -1,7 +1,5 @@
 """The interface of a deployment, which locates the participants, and its default, a simulation."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -94,6 +92,9 @@ class Deployment:
             check_cluster(federation, self.loop(experiment).initial_handles(federation))
         else:
             check_room(federation)
+
+    def check_export(self, folder: Path, experiment: Experiment) -> None:
+        """Raise SettingError if the export of a stored run would name rare categories that its user has not chosen."""
 
     def write_files(self, folder: Path, federation: Federation) -> None:
         """Record in a new run folder who the participants are."""

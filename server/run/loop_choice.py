@@ -1,13 +1,12 @@
 """Chooses the deployment and the loop of an experiment, and checks that they can run it."""
 
-from __future__ import annotations
-
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.data.standardising import check_normalised_once
 from fedgen.federation.defaults.adapter_settings import check_has_no_adapter
 from fedgen.federation.notes.causality import check_causal
+from fedgen.federation.notes.transformers_gaps import check_like_transformers
 from fedgen.federation.setup.size_limits import check_size
 from fedgen.machine.device import gpu_errors
 from fedgen.machine.native.library import missing
@@ -51,6 +50,7 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Builder
         federation.method.check_new_run()
         check_normalised_once(federation.experiment, federation.dataset)
         check_causal(federation.experiment, federation.learner.model, federation.dataset)
+        check_like_transformers(federation.experiment, federation.learner.model, federation.dataset)
     deployment.check(federation, begins)
     stopping_of(federation)
     _ = federation.synthetic  # refuses a generator that does not fit, and draws before any worker is forked

@@ -1,7 +1,5 @@
 """Describes a run's memory for the user: the plan that `--check` prints, and advice when memory has run out."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
@@ -21,6 +19,7 @@ from fedgen.server.pools.pool import Node, default_workers
 from fedgen.server.pools.system_limits import exhausted_memory, limit_reached
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE, why_fixed
 
 SMALLER_MODEL = "choose a smaller model in a new run"
@@ -62,13 +61,26 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
         whose = f"the busiest of {format_count(workers, 'worker')}" if on_ray else "the run"
         lines += _table(f"Memory plan for the GPU of {whose} ({remark})", _by_name(memory.device()), "peak")
         lines.append(f"  plus up to {human_bytes(WORKSPACE_BYTES)} for the workspaces of cuBLAS")
-        # Each client keeps `kept_rows` times the model, at 4 bytes per number.
-        state_bytes = int(kept_rows(federation) * 4 * federation.learner.model.layout.size * len(federation.counts))
+        state_bytes = _client_state_bytes(federation)
         if state_bytes and not on_ray:
             lines.append(f"  plus {human_bytes(state_bytes)} for the state of all clients, if twice that is left")
     if on_ray:
         lines += _host_plan_lines(federation, memory, nodes, workers)
     return lines
+
+
+def planned_gpu_bytes(federation: Federation) -> int | None:
+    """Return all that the plan lists for the GPU of a run in one process, or None if a part of it is unknown."""
+    passes = None if federation.method_traits.own_server else pass_memory(federation, memory_plan(federation))
+    if passes is None:
+        return None
+    memory = worker_memory(federation, loop_of(federation.experiment), 0, passes)
+    return memory.device().total() + WORKSPACE_BYTES + _client_state_bytes(federation)
+
+
+def _client_state_bytes(federation: Federation) -> int:
+    """Each client keeps `kept_rows` times the model, at 4 bytes per number."""
+    return int(kept_rows(federation) * 4 * federation.learner.model.layout.size * len(federation.counts))
 
 
 def _host_plan_lines(federation: Federation, memory: WorkerMemory, nodes: Sequence[Node], workers: int) -> list[str]:

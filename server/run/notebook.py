@@ -1,7 +1,5 @@
 """The live view of a run in a notebook: a card with the curve so far, which ends as one line."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts the pool that computes the blocks of a run: this process, local processes, Ray workers or sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

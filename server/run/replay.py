@@ -1,7 +1,5 @@
 """Rebuilds the model of a run, after any of its rounds, from the log of what its clients sent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path

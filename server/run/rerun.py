@@ -1,7 +1,5 @@
 """For `run(..., resume=True)`: checks that a folder holds the same experiment, and opens it if it has finished."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -5,8 +5,6 @@ does when memory runs out. Neither leaves time to complete the run folder. A com
 child process, and the small parent completes the folder of a child that was ended so (`run_guarded`).
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal
@@ -22,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from fedgen.files.shared.outages import without_pauses_when
 from fedgen.machine.linux import end_with_parent, wait_for_child, wait_for_signal
-from fedgen.server.pools.forks import can_fork
+from fedgen.server.pools.forks import can_fork, forget_parents_processes
 
 if TYPE_CHECKING:
     from fedgen.server.pools.pool import Interrupt
@@ -139,6 +137,7 @@ def run_guarded() -> LostRun | None:
         os.close(reading)
         _parent = writing
         _end_with(parent)
+        forget_parents_processes()
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return None
     code = _exit_code(child)

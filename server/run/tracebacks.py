@@ -1,7 +1,5 @@
 """Stores the tracebacks of a run in its folder, and shows the user's frames."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ It computes the embeddings of frozen encoders, and makes the trials of the model
 processes get its results. It starts when it is first needed, and holds no model between its tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

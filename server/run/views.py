@@ -1,7 +1,5 @@
 """Chooses the view of a run that a script or a notebook has started."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

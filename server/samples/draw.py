@@ -1,7 +1,5 @@
 """Samples of a run or of an exported generator: the Python API and the commands."""
 
-from __future__ import annotations
-
 import io
 import re
 from math import ceil, sqrt

@@ -1,7 +1,5 @@
 """Writes the generator of a run as a folder that others can sample from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
@@ -25,7 +23,7 @@ from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.export_model import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.model_card import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.private_card import public_origin
-from fedgen.server.exports.rare_categories import warn_of_rare_categories
+from fedgen.server.exports.rare_categories import check_rare_categories
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.resuming.training_code import deferring_training_code
@@ -181,6 +179,7 @@ def export(
     client: str | int | None = None,
     adapter: bool = False,
     with_keys: Sequence[str] = (),
+    with_rare_categories: bool = False,
 ) -> Path:
     """Export the trained model or generator of a run as a folder with a model card.
 
@@ -191,6 +190,7 @@ def export(
         client: The name or number of a client whose personalised model is exported instead of the global one.
         adapter: Export only the LoRA adapter, in the format of Hugging Face peft.
         with_keys: Source files to copy although they seem to hold a key or a password.
+        with_rare_categories: Export a table's run although it names categories of fewer than five rows.
 
     Returns:
         The exported folder.
@@ -201,21 +201,27 @@ def export(
     """
     client = to_python(client)
     with deferring_training_code(Path(run), client):
-        return _export(Path(run), local_path(out), best, client, adapter, with_keys)
+        return _export(Path(run), local_path(out), best, client, adapter, with_keys, with_rare_categories)
 
 
 def _export(
-    run: Path, folder: Path, best: bool, client: str | int | None, adapter: bool, with_keys: Sequence[str]
+    run: Path,
+    folder: Path,
+    best: bool,
+    client: str | int | None,
+    adapter: bool,
+    with_keys: Sequence[str],
+    with_rare_categories: bool,
 ) -> Path:
     if adapter:
         return export_adapter(run, folder, best, client)
     check_new_folder(folder, (CARD, README, GENERATOR, DISCRIMINATOR, JURY, SCALING, CODE, *PROGRAMS))
     if not trains_generator(run):
-        return export_model(run, folder, best, client, with_keys)
+        return export_model(run, folder, best, client, with_keys, with_rare_categories)
     if client is not None:
         raise SettingError("an export has the generators of all clients; leave the client out")
     source = generators_of_run(run, best)
-    warn_of_rare_categories(run)
+    check_rare_categories(run, with_rare_categories)
     sampler = source.trained.sampler
     sampler = networks.merged_sampler(source, sampler) if isinstance(sampler, Sampler) else sampler
     files, described = _parts(source, sampler)
@@ -288,6 +294,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         **({} if privacy or source.membership is None else {"membership": source.membership.to_json()}),
         "classes": list(trained.classes),
         "table": table,
+        **({"empty": [*trained.empty]} if trained.empty else {}),
         "label_law": normalise_distribution(trained.label_distribution).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,

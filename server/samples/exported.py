@@ -1,7 +1,5 @@
 """Exported generators: a folder with a card and tensors, which loads without data, Ray or Flower."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping
@@ -39,7 +37,7 @@ from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows
 from fedgen.server.store.file_names import CARD, RESOLVED
-from fedgen.settings.choice import Choice, PartKind, name_of
+from fedgen.settings.choice import Choice, build_nested, name_of
 
 GENERATOR = "generator.safetensors"
 FIRST_OF_ROWS, FORMAT = 3, 4
@@ -91,7 +89,9 @@ def load_generator(folder: str | PathLike[str], own_code: bool = False) -> Train
     standardised = whole["format"] == 1 and get(whole, "training.experiment.data.standardise") is True
     origin = f"{many} in {folder}{', in standardised units' if standardised else ''}"
     label_distribution, schema = torch.tensor(card.label_law), schema_of(folder, card, prod(card.shape))
-    return TrainedGenerator(sampler, label_distribution, card.classes, origin, whole, card.range, schema)
+    return TrainedGenerator(
+        sampler, label_distribution, card.classes, origin, whole, card.range, schema, empty=card.empty
+    )
 
 
 def is_exported(folder: Path) -> bool:
@@ -111,6 +111,7 @@ class GeneratorCard(BaseModel):
     classes: tuple[str, ...] = Field(strict=False, min_length=1)
     label_law: tuple[float, ...] = Field(strict=False, min_length=1)
     table: Mapping[str, Any] | None = None
+    empty: tuple[str, ...] = Field((), strict=False)
     files: Mapping[str, File]
 
 
@@ -194,7 +195,9 @@ def load_rows(folder: Path, whole: Mapping[str, Json]) -> TrainedGenerator:
     label_distribution = torch.tensor(card.label_law)
     notice = notice_of_rows(whole.get("privacy"))
     origin = f"the generator in {folder}"
-    return TrainedGenerator(sampler, label_distribution, card.classes, origin, whole, schema=schema, notice=notice)
+    return TrainedGenerator(
+        sampler, label_distribution, card.classes, origin, whole, schema=schema, notice=notice, empty=card.empty
+    )
 
 
 DISCRIMINATOR = "discriminator.safetensors"
@@ -261,28 +264,23 @@ def _network_names(card: GanCard) -> list[str]:
 def _networks(card: GanCard) -> GanNetworks:
     if card.networks.name == MODULES:
         return GanModel(**card.networks.params).networks_for(card.shape, len(card.classes))
-    networks: GanNetworks = _part_of("gan_networks", card.networks)
+    networks: GanNetworks = build_nested("gan_networks", card.networks)
     return networks
 
 
 def _generator(folder: Path, card: GanCard) -> tuple[nn.Module, SampleForm]:
     with _building_modules(folder, card):
-        variations = tuple(_part_of("augmentation", each) for each in card.vary)
+        variations = tuple(build_nested("augmentation", each) for each in card.vary)
         form = SampleForm(card.latent, card.shape, card.output, variations)
         for variation in variations:
             variation.width(card.shape)  # refuses samples of a shape that it does not take
         return _networks(card).generator(card.latent, len(card.classes), card.shape), form
 
 
-def _part_of(kind: str, named: Choice) -> Any:
-    choice = PartKind(kind).complete(named)
-    return registry.build(kind, choice.name, choice.params)
-
-
 def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Module, form: SampleForm) -> LoadedFilter:
     tensors = checked_tensors(folder, JURY, card)
     with _building_modules(folder, card):
-        objective: Objective = _part_of("objective", card.objective)
+        objective: Objective = build_nested("objective", card.objective)
         design = Design(objective, (), len(card.classes), form)
         gan = Gan(generator, _networks(card).discriminator(card.shape), design)
     discriminators = {name: value for name, value in travelling(gan).items() if not name.startswith("generator.")}

@@ -1,7 +1,5 @@
 """Loads the generator of a GAN's run for `Result.model`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """The exported files of generators that are neural networks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any

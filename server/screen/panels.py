@@ -1,7 +1,5 @@
 """Panels that redraw in place: that of a command, which owns its terminal, and that of a script, which shares it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Chooses the view of a run for an output stream."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

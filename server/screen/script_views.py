@@ -1,7 +1,5 @@
 """The views of scripts. They write to stderr: a panel in a terminal, and about one line a minute in a log."""
 
-from __future__ import annotations
-
 import sys
 import time
 import warnings

@@ -1,7 +1,5 @@
 """The progress of a study on a terminal or in a log."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Protocol, Self, TextIO
@@ -140,7 +138,8 @@ class PlainStudyView(StudyView):
     def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
         self.tally.begin(runs, done)
         earlier = f", {done} of them done before" if done else ""
-        self.note(f"{title}: {format_count(runs, 'run')}{earlier}, {at_once} at once, folder {folder}")
+        limit = f"up to {at_once}" if at_once > 1 else at_once
+        self.note(f"{title}: {format_count(runs, 'run')}{earlier}, {limit} at once, folder {folder}")
 
     def progress(self, name: str, done: int, rounds: int, metric: str) -> None:
         begins = name not in self.tally.running

@@ -1,7 +1,5 @@
 """Shared by the views of runs and studies: log lines, loading progress, and totals over the rounds."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from bisect import bisect_left

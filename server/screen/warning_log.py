@@ -1,7 +1,5 @@
 """Shows warnings on stderr through the logger "fedgen", which `python -W error` does not turn into exceptions."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator

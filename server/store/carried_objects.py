@@ -1,21 +1,17 @@
 """Lets an experiment or a result carry its Python objects when a user pickles it, as a process pool does."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from operator import length_hint
+from functools import cache, partial
 from typing import Any
 
-from fedgen import registry
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.left_out_samples import BuiltModel, SampleRemover, WithoutSamples, is_dataset
+from fedgen.custom.left_out_samples import BuiltModel, WithoutSamples
 from fedgen.custom.object_names import has_changed
-from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, references_in
+from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, lookup, references_in
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.keys import drop, get, paths
@@ -55,7 +51,7 @@ def state_of_result(result: Result) -> dict[str, Any]:
         run = StoredRun(result.folder)
         needed = _without_data(run.config)
         references = {reference for _, reference in references_in(needed)}
-        dump = partial(_dumps_without_samples, run, _client_counts(result.objects))
+        dump = partial(_dumps_without_samples, run)
         held = (each for each in filter(None, result.objects) if references & {each.reference, *each.aliases})
         state["objects"] = _picklable_records(held, dump)
         others = _script_names(run.config) - _script_names(needed)
@@ -63,52 +59,66 @@ def state_of_result(result: Result) -> dict[str, Any]:
     return state
 
 
-def _dumps_without_samples(run: StoredRun, client_counts: set[int], value: object) -> bytes:
+def _dumps_without_samples(run: StoredRun, value: object) -> bytes:
     """Pickle an object without samples. If the model's function or class refers to some, pickle what it builds."""
-    remover = SampleRemover(_sample_counts(run), client_counts)
-    contents = dumps(value, remover=remover)
-    if remover.has_removed and not is_module(value) and value is _custom_model(run):
-        from fedgen.federation.model.module_factory import build_with_seed
+    from fedgen.custom.analysis.sample_remover import SampleRemover
+    from fedgen.federation.model.module_factory import build_with_seed
 
+    readers = _named_objects([*_readers(run.config), get(run.config, "data.encoder")])
+    data = [each for each in _named_objects(run.setting("data", "dataset")) if not _is_among(each, readers)]
+    load_samples = cache(partial(_load_samples, run))
+    remover = SampleRemover(data, _split_sizes(run), get(run.environment, "data.training", 0), load_samples)
+    stand_ins = remover.stand_ins(value, prepares_samples=_is_among(value, readers))
+    is_model = _is_among(value, _named_objects(run.setting("model", "name")))
+    if is_model and not is_module(value) and remover.refers_to_arrays(value):
         module, *_ = build_with_seed(stored_experiment(run.config_text))
         if is_module(module):
-            contents = dumps(BuiltModel(module), remover=remover)
-    return pickle.dumps(WithoutSamples(contents))
+            value, stand_ins = BuiltModel(module), remover.stand_ins(module)
+    return pickle.dumps(WithoutSamples(dumps(value, stand_ins=stand_ins)))
 
 
-def _custom_model(run: StoredRun) -> object:
-    name = str(run.setting("model", "name"))
-    return registry.import_object("model", name) if ":" in name else None
+def _load_samples(run: StoredRun) -> list[Any]:
+    """Return the inputs and targets of each split, or nothing if they are not tensors in memory."""
+    from fedgen.federation.samples import load_dataset
+    from fedgen.lazy_samples import LazySamples
+
+    dataset = load_dataset(stored_experiment(run.config_text)).dataset
+    if dataset.kind == "custom" or isinstance(dataset.x, LazySamples):
+        return []
+    return [each for each in (dataset.x, dataset.y, dataset.test_x, dataset.test_y) if len(each)]
+
+
+def _is_among(value: object, others: Iterable[object]) -> bool:
+    return any(value is each for each in others)
+
+
+def _named_objects(settings: object) -> list[object]:
+    """Return the objects of this process that some settings name by a reference or an import path."""
+    held = (lookup(reference) for _, reference in references_in(settings))
+    defined = (getattr(sys.modules.get(module), name, None) for module, name in named_parts(settings))
+    return [*(each.value for each in held if each), *(each for each in defined if each is not None)]
+
+
+def _readers(tables: Mapping[str, Any]) -> list[Any]:
+    """Return the settings of the data set's tokenizer and encoder."""
+    dataset = paths(get(tables, "data.dataset", {}))
+    return [value for key, value in dataset if {"tokenizer", "encoder"} & {*key.split(".")}]
 
 
 def _without_data(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings without the data set, and without the loops, which often refer to samples."""
-    dataset = paths(get(tables, "data.dataset", {}))
-    readers = [value for key, value in dataset if {"tokenizer", "encoder"} & {*key.split(".")}]
+    readers = _readers(tables)
     for key in ("data.dataset", "training.evaluate", "training.fit"):
         tables = drop(tables, key)
     return {**tables, "readers": readers}
 
 
-def _sample_counts(run: StoredRun) -> set[int]:
+def _split_sizes(run: StoredRun) -> set[int]:
     """Return the number of samples of each split, and of each union of them."""
     counts = {0}
     for split in ("training", "validation", "test"):
         counts |= {count + get(run.environment, f"data.{split}", 0) for count in counts}
     return counts - {0}
-
-
-def _client_counts(records: Iterable[HeldObject]) -> set[int]:
-    """Return the sizes of the data sets that were given for single clients."""
-    counts = set()
-    for held in filter(None, records):
-        if not isinstance(held, PickledObject) and isinstance(held.value, Mapping):
-            for split in held.value.values():
-                if isinstance(split, Mapping):
-                    counts |= {length_hint(client) for client in split.values()}
-                elif isinstance(split, list):  # of clients, or of samples
-                    counts |= {length_hint(client) for client in split if is_dataset(client)}
-    return counts
 
 
 def _picklable_records(records: Iterable[HeldObject], dump: Dump | None = None) -> tuple[PickledObject, ...]:

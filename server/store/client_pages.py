@@ -1,7 +1,5 @@
 """One tensor of the client state in this process: in pages on the host, or in one table on the GPU."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -9,7 +7,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from fedgen.machine.device import on_host, place_rows, to_without_waiting
+from fedgen.machine.device import on_host, place_rows, rows_at
 
 
 @dataclass
@@ -107,12 +105,9 @@ class GpuTable:
     unwritten: set[int] = field(default_factory=set)
 
     def take(self, clients: list[int]) -> Tensor:
-        return self.table.index_select(0, self._indices(clients))
+        return rows_at(self.table, torch.tensor(clients, dtype=torch.int64))
 
     def commit(self, clients: list[int], values: Tensor) -> None:
-        self.table.index_copy_(0, self._indices(clients), values.detach().to(self.table.device))
+        place_rows(self.table, torch.tensor(clients, dtype=torch.int64), values.detach())
         self.clients.update(clients)
         self.unwritten.update(clients)
-
-    def _indices(self, clients: list[int]) -> Tensor:
-        return to_without_waiting(torch.tensor(clients, dtype=torch.int64), self.table.device)

@@ -4,8 +4,6 @@ With its settings and its data, this is the identity of a run. `resume`, studies
 `server/run/resuming/code_changes.py` computes the record of the current code. This module needs no torch.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping

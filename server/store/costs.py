@@ -1,7 +1,5 @@
 """The cumulative costs of a run after each round, and the costs of reaching a target."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isfinite

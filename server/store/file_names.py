@@ -1,7 +1,5 @@
 """Names of the files in a run folder."""
 
-from __future__ import annotations
-
 EXPERIMENT, RESOLVED, ENVIRONMENT, PARTITION = "experiment.toml", "resolved.toml", "environment.json", "partition.json"
 SHARDS = "shards.json.gz"
 COLUMNS, PREPARATION = "columns.json", "preparation.json"

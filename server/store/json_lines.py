@@ -1,7 +1,5 @@
 """Reads a run's logs of JSON lines, without holding more of them than the caller keeps."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable, Iterator

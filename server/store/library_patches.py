@@ -4,8 +4,6 @@ Such a patch affects every run of the process, also one without custom component
 may be patched. Their current values are then compared like variables, however and whenever the code has set them.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterable, Iterator

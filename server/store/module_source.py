@@ -11,8 +11,6 @@ the module executes it, so it may affect any code.
     torch.nn.functional.relu = torch.tanh
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import defaultdict

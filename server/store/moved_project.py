@@ -5,8 +5,6 @@ change is allowed wherever all that was read is then compared with a run's hashe
 `tables` are nested settings.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,18 +1,18 @@
 """Pickles the Python objects of an experiment for other processes. They are never written to a run folder."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle
 import sys
-from collections.abc import Collection, Iterable
+from annotationlib import ForwardRef
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path
+from types import FunctionType
 from typing import Any, TextIO
 
+from fedgen.basics.annotations import annotations_as_text
 from fedgen.custom import objects
-from fedgen.custom.left_out_samples import SampleRemover
 from fedgen.custom.origin import is_function, is_importable
 from fedgen.custom.records import is_hugging_face_dataset, reduce_with_rows
 from fedgen.custom.tracebacks import format_exception
@@ -132,12 +132,12 @@ class _PickleParts:
 
 
 def dumps(
-    value: object, most_bytes: int = sys.maxsize, is_remote: bool = False, remover: SampleRemover | None = None
+    value: object, most_bytes: int = sys.maxsize, is_remote: bool = False, stand_ins: Mapping[int, object] | None = None
 ) -> bytes:
     """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`.
 
     If that process `is_remote`, it may lack the cache files of a `datasets.Dataset`, and also gets its rows.
-    The samples that a `remover` finds are left out.
+    `stand_ins` are the persistent ids that replace the objects with these ids.
     """
     import numpy as np
     import torch
@@ -173,10 +173,19 @@ def dumps(
                 and each.untyped_storage().nbytes() > each.nbytes
             ):
                 return each.detach().clone().__reduce_ex__(4)
-            return super().reducer_override(each)  # type: ignore[no-untyped-call]
+            if type(each) is ForwardRef:  # as in the fields of a dataclass; it holds all globals of its module
+                return ForwardRef, (each.__forward_arg__,)
+            try:
+                return super().reducer_override(each)  # type: ignore[no-untyped-call]
+            except NameError, AttributeError, TypeError:
+                if type(each) is not FunctionType:
+                    raise
+                # cloudpickle has evaluated annotations that are meant for type checkers alone.
+                with annotations_as_text(each):
+                    return super().reducer_override(each)  # type: ignore[no-untyped-call]
 
-    if remover:
-        Pickler.persistent_id = staticmethod(remover.persistent_id)  # type: ignore[assignment]
+    if stand_ins:
+        Pickler.persistent_id = staticmethod(lambda each: stand_ins.get(id(each)))  # type: ignore[assignment]
     file = _PickleParts()
     with objects.leaving_objects_out():
         Pickler(file, protocol=5).dump(value)  # type: ignore[no-untyped-call]

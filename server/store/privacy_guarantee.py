@@ -1,7 +1,5 @@
 """The scope of a run's privacy guarantee: which models it covers, and what several runs cost together."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace

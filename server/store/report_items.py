@@ -1,7 +1,5 @@
 """The log of report items, exhibits.jsonl: which evaluations it keeps, and which of its lines a report needs."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Sequence

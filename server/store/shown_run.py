@@ -1,7 +1,5 @@
 """A stored run as reports and tables read it: with fractions for the metrics that the user's code gave in per cent."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from fedgen.evaluation.units import Units

@@ -5,8 +5,6 @@ are the only record of this. Where a folder cannot be renamed, as in a bucket, i
 `COPYING` until the original is gone, and counts from the moment at which the original loses its resolved.toml.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Writes and hashes named tensors piece by piece, so that they never have to be in memory at once."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

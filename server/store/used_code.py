@@ -10,8 +10,6 @@ What only an assignment leads to is listed apart. `CONFIG = {"lr": 0.1, "seeds":
 that the run reads of it (`variable_hashes.py`), and its text matters only if these cannot be compared.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """`fedgen sweep --check`: tries the cases of a study as `fedgen run --check` tries a run, and writes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 
 from fedgen.basics.new_data import reading_new_data

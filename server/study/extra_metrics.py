@@ -1,7 +1,5 @@
 """Metrics that no run records by itself, and that a study measures afterwards if `sweep.metrics` names them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from fedgen import registry

@@ -1,7 +1,5 @@
 """The steps after a study's runs have ended. Each opens the `folder` again, as a `Study` caches what it reads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

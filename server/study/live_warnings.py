@@ -1,7 +1,5 @@
 """Logs each warning of a running study once."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Shows the progress of a study: chooses a view, passes the runs' messages to it, and draws it in a notebook."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import replace

@@ -5,8 +5,6 @@ process needs, and gives that to a `RunPool`. The pool's processes send messages
 study's `index`, which is stored as study.json, lists the names of all runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -31,6 +29,7 @@ from fedgen.server.study.execution.concurrency import (
     count_concurrent_runs,
     gpus_to_divide,
     names_cluster,
+    plan_gpu_sharing,
     size_of_job,
 )
 from fedgen.server.study.execution.messages import Ended, Progress, RunMessage, RunWarning
@@ -202,13 +201,13 @@ class StudyRunner:
         self.project.pickle_objects([run.experiment for run in pending])
         jobs = [self._build_job(run) for run in (self._metric.in_order(pending) if self._metric else pending)]
         log_file = self.index.folder / file_names.PRINTED
-        with RunPool(jobs, at_once, log_file, self._receive) as pool:
+        sharing = plan_gpu_sharing(self.options.runs_at_once, limiting_run.experiment, len(pending))
+        with RunPool(jobs, at_once, log_file, self._receive, sharing) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_run.experiment):
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
-                at_once = pool.at_once
             # The view may start a thread, so it begins after the processes.
             done_count = len(runs) - len(pending)
-            self.view.begin(title, str(self.index.folder), len(runs), done_count, at_once)
+            self.view.begin(title, str(self.index.folder), len(runs), done_count, pool.at_once)
             with importing_in_background():  # the plotting libraries, which the results need
                 pool.run(self.interrupt)
         if self._metric:

@@ -1,7 +1,5 @@
 """Makes sure that some run of a study has the metric of `select.on`, before the candidates have trained."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Sequence
 from pathlib import Path
 

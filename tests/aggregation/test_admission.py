@@ -1,7 +1,5 @@
 """Admission: one client's garbage, or one client's exception, costs that client and nobody else."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """One law for what becomes of rows: who is rejected is no attacker, f stays where the rule can have it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

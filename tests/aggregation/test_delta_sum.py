@@ -1,7 +1,5 @@
 """Delta-Sum: the formula, any rule inside it and correction around it, both clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Krum's fast path, which only bounds the distances, selects the same updates as exact distances in float64."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """FLAME, AlignIns, SignGuard and FLDetector on sliced rows with a global model, and the scores of exclusions."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rules that trust an update of the server's own, from samples that are held back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

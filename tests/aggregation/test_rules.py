@@ -1,7 +1,5 @@
 """Every registered rule against a slow float64 reference, on plain arrays; defects that other suites of rules have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations, pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Running statistics do not influence a rule, bypass the server optimiser, and have their own limit in admission."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf, nan

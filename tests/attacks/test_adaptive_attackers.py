@@ -1,7 +1,5 @@
 """Backdoor attackers that optimise their trigger against the global model, or train with settings of their own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Attacks that end, pause, or have a fixed number of attackers per cohort."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Attacks one by one: by hand, and against slow float64 references."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import log

@@ -1,7 +1,5 @@
 """Stealthy backdoors and PoisonedFL against plain implementations, and triggers that real inputs can carry."""
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Free riders in gossip send the model that training began from: a model of zeros would give them away at once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

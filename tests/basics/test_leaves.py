@@ -1,7 +1,5 @@
 """Records that are taken apart and put together again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -161,6 +161,8 @@ def test_the_next_client_is_requested_before_a_client_ends(case, tmp_path, run_i
         return answer(loader, timeout_s)
 
     monkeypatch.setattr(RequestLoader, "answer", counting)
+    # Comparing the peers' models at the end would read the training samples again.
+    monkeypatch.setattr("fedgen.server.run.trained.peer_choice.MAX_PEERS", 1)
     run_in(experiment(tmp_path, 1, **CASES[case]))
     assert queued[:9] == [6, 5, 4, 6, 5, 4, 3, 2, 1]
     assert 0 <= reads(tmp_path)[0]["train"] - TRAINED <= IDENTIFYING

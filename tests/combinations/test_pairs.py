@@ -4,8 +4,6 @@ The features come from the registry (tests/helpers/paired.py). A seeded sample h
 pairs, and PAIRS_SEED draws another sample.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The suite that every registered part goes through by being registered."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

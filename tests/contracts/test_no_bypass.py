@@ -155,6 +155,7 @@ def test_each_field_under_clipping_around_the_mean(tiny, run_in):
 @pytest.mark.parametrize("method", [name for name in REFUSING if name != "flower_app"])
 def test_a_method_that_applies_no_rule_refuses_one(method, tiny):
     table = {"name": "table", "path": str(ROOT / "examples/patients.csv"), "ignore": ["ward", "hospital"]}
+    method = {"name": "spsa", "shared": False} if method == "spsa" else method  # a rule would imply shared directions
     with pytest.raises(SettingError, match=r"aggregation.rule"):
         Federation(tiny(data={"dataset": table}, training={"method": method}, aggregation={"rule": "median"}))
 

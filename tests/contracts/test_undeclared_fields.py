@@ -1,7 +1,5 @@
 """Fields of a user's own class that the experiment file sets, though they are no parameters yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Exhibits: what parts show of themselves, from the part through the run folder into the report."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Rows and named tensors: nothing is lost, nothing is copied, and canonical memory holds the same numbers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

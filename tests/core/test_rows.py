@@ -1,7 +1,5 @@
 """Rows in one memory and in slices on workers: plain torch is the reference, and both give the same bits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

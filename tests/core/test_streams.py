@@ -1,7 +1,5 @@
 """Random numbers: the published answers, a scalar reference, and independence of who else is in the block."""
 
-from __future__ import annotations
-
 import itertools
 from zlib import crc32
 

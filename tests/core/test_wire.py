@@ -1,7 +1,5 @@
 """Messages: what is encoded comes back bit for bit, and whatever else comes is refused with a reason."""
 
-from __future__ import annotations
-
 from math import inf, isnan, nan
 
 import pytest

@@ -1,7 +1,5 @@
 """What the user's own code raises is told with file and line, wherever it is raised."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A user's own parts are checked as ours are, before the run: contracts, shards, functions, names, sizes of inputs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

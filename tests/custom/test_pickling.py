@@ -17,11 +17,13 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, Observer, RunFailed, SettingError, run, sweep
-from fedgen.custom.objects import HeldObject
+from fedgen.custom.objects import HeldObject, leaving_objects_out
 from fedgen.errors import PicklableException
+from fedgen.migrations.apply_history import complete
 from fedgen.server.run.result import RunExited
 from fedgen.server.store import carried_objects
 from fedgen.server.store.pickled_objects import dumps
+from fedgen.settings.sections import DataSection, ModelSection
 
 SAMPLES = TensorDataset(torch.eye(4).repeat(15, 1), torch.arange(60) % 4)
 
@@ -130,6 +132,197 @@ def test_a_result_holds_no_list_of_samples_or_array_of_a_client(name, tiny, run_
     assert done.stdout.strip() == str(result.model()(torch.ones(4)).tolist()), done.stderr
 
 
+USES_SCRIPT = """
+import types, numpy as np, torch
+from torch import nn
+draw = torch.Generator().manual_seed(0)
+RAW = 50 + 9 * torch.randn(83, 4, generator=draw)
+X, Y = (RAW - RAW.mean(0)) / RAW.std(0), torch.arange(83) % 4
+UNUSED, LISTED, ARRAY = RAW[70:].clone(), RAW.tolist(), RAW.numpy().copy()
+MIX, WIDE = torch.randn(20, 4, generator=draw), np.linspace(0, 1, 400, dtype=np.float32).reshape(100, 4)
+BOTH, options = {"raw": RAW, "mix": MIX}, types.SimpleNamespace(raw=RAW, mix=MIX)
+def load(): return [torch.utils.data.TensorDataset(X[rows], Y[rows]) for rows in (slice(50), slice(50, 70))]
+def mixed(x): return x @ MIX.T
+
+def of_raw_values(): return nn.Linear(len(RAW.mean(0)) + len(UNUSED.T) - len(LISTED[0]), ARRAY.shape[1])
+class Stores(nn.Linear):
+    def __init__(self):
+        super().__init__(20, 4)
+        self.raw, self.mix, self.names = RAW, MIX.clone(), [f'class {number}' for number in range(12)]
+        self.start()
+    def start(self): self.bias.data += UNUSED.mean(0) / 100
+    def forward(self, x): return super().forward(x.view(-1, self.raw.shape[1]) @ self.mix.T)
+class Measures(nn.Linear):
+    def __init__(self): super().__init__(4, 4)
+    def forward(self, x): return super().forward(x.view(-1, RAW.size(1), RAW[0].shape[0] // 4)[..., 0].to(X.dtype))
+class Selects(nn.Linear):
+    def __init__(self): super().__init__(20, BOTH["raw"].std(0).numel())
+    def forward(self, x): return super().forward(x @ (BOTH["mix"] + options.mix).T + len(options.raw) / 83)
+class Calls(nn.Linear):
+    def __init__(self): super().__init__(120, 4)
+    def features(self, x): return torch.cat([mixed(x), x @ torch.from_numpy(WIDE).T], -1)
+    def forward(self, x): return super().forward(self.features(x))
+    def score(self): return self(RAW)
+def closure():
+    mix, raw = MIX.clone(), RAW.clone()
+    class Local(nn.Linear):
+        def forward(self, x): return super().forward(x @ mix.T)
+    return Local(20, raw.shape[1])
+class NamesAlike(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.x = RAW
+    def forward(self, x): return getattr(torch, "tanh")(super().forward(x)) * getattr(self, "gain", 1)
+class Counts(nn.Linear):
+    def __init__(self): super().__init__(4, 4)
+    def forward(self, x): return super().forward(x.view(-1, RAW.numel() // len(RAW)) * RAW.dim())
+class LooksUp(nn.Linear):
+    def __init__(self):
+        super().__init__(20, 4)
+        self.mix_4 = MIX.clone()
+    def forward(self, x): return super().forward(x @ getattr(self, f"mix_{x.shape[1]}").T)
+HELD_OUT = RAW[70:].clone()
+class Scores(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.rows, self.listed = HELD_OUT.clone(), HELD_OUT.tolist()
+    def score(self): return self(HELD_OUT) + self(self.rows) + self(torch.tensor(self.listed))
+class NamesData(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.data = RAW
+    def forward(self, x): return super().forward(x.data) + self.bias.data + x.tanh().data
+class NeedsData(nn.Linear):
+    def __init__(self):
+        super().__init__(20, 4)
+        self.data, self.part = MIX.clone(), nn.Identity()
+        self.part.mean = MIX[:, 0].clone()
+    def forward(self, x): return super().forward(x.data @ self.data.T - self.part.mean)
+def attaches():
+    module = nn.Sequential(nn.Linear(4, 4))
+    module.background = RAW
+    return module
+class Centres(nn.Linear):
+    def __init__(self): super().__init__(4, 4)
+    def forward(self, x): return super().forward(x - X.mean(0))
+"""
+
+
+def pickled_result(name, is_object, has_function, run_in, monkeypatch):
+    """Train a model of the script on standardised rows, of which 20 are for testing, and 13 stay unused."""
+    script = {"__name__": "__main__"}
+    exec(USES_SCRIPT, script)
+    for each in (name, "load"):
+        monkeypatch.setattr(sys.modules["__main__"], each, script[each], raising=False)
+    data = {"dataset": script["load"]} if has_function else dict(zip(("train", "test"), script["load"](), strict=True))
+    model = script[name]() if is_object else script[name]
+    data |= {"clients": 2, "partition": "iid"}
+    result = run_in(Experiment(data=data, model={"name": model}, federation={"rounds": 1}))
+    contents = pickle.dumps(result)
+    for row in (*script["RAW"], *script["X"]):
+        assert row.numpy().tobytes() not in contents
+        assert struct.pack(">d", row[0]) not in contents
+    return result, contents
+
+
+CALL_MODEL = "import pickle, torch; print(pickle.load(open('result.pkl', 'rb')).model()(torch.ones(1, 4)).tolist())"
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("is_object", [False, True])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "of_raw_values",
+        "Stores",
+        "Measures",
+        "Selects",
+        "Calls",
+        "closure",
+        "NamesAlike",
+        "Counts",
+        "LooksUp",
+        "attaches",
+        "Scores",
+        "NamesData",
+        "NeedsData",
+    ],
+)
+def test_a_result_holds_the_constants_of_forward_and_no_raw_data(name, is_object, run_in, tmp_path, monkeypatch):
+    result, contents = pickled_result(name, is_object, False, run_in, monkeypatch)
+    (tmp_path / "result.pkl").write_bytes(contents)
+    done = forked.python(CALL_MODEL, tmp_path)
+    assert done.stdout.strip() == str(result.model()(torch.ones(1, 4)).tolist()), done.stderr
+    assert (b"class 11" in contents) == (name == "Stores")
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("has_function", [False, True])
+def test_a_result_holds_no_samples_although_forward_reads_them(has_function, run_in, tmp_path, monkeypatch):
+    _, contents = pickled_result("Centres", False, has_function, run_in, monkeypatch)
+    (tmp_path / "result.pkl").write_bytes(contents)
+    assert "a pickled result holds no samples" in forked.python(CALL_MODEL, tmp_path).stderr
+
+
+SHARED_SCRIPT = """
+import torch
+draw = torch.Generator().manual_seed(0)
+RAW, CONSTANT = 50 + 9 * torch.randn(83, 4, generator=draw), torch.randn(ROWS, 4, generator=draw)
+def load():
+    x = ((RAW - RAW[:50].mean(0)) / RAW[:50].std(0))[torch.randperm(83)]
+    y = (x @ CONSTANT.T)[:, :4].argmax(1)
+    return [torch.utils.data.TensorDataset(x[rows], y[rows]) for rows in (slice(50), slice(50, 70))]
+class Net(torch.nn.Linear):
+    def __init__(self): super().__init__(ROWS, 4)
+    def forward(self, x): return super().forward((x / RAW.std(0)) @ CONSTANT.T)
+"""
+
+
+@pytest.mark.parametrize("rows", [20, 83])
+def test_a_constant_that_the_data_function_reads_stays_but_its_raw_data_do_not(rows, run_in, monkeypatch):
+    script = {"__name__": "__main__", "ROWS": rows}
+    exec(SHARED_SCRIPT, script)
+    for name in ("Net", "load"):
+        monkeypatch.setattr(sys.modules["__main__"], name, script[name], raising=False)
+    data = {"dataset": script["load"], "clients": 2, "partition": "iid"}
+    contents = pickle.dumps(run_in(Experiment(data=data, model={"name": script["Net"]}, federation={"rounds": 1})))
+    assert script["CONSTANT"].numpy().tobytes() in contents
+    assert not any(row.numpy().tobytes() in contents for row in script["RAW"])
+
+
+class Holder(torch.nn.Module):
+    def __init__(self, table):
+        super().__init__()
+        self.table = table
+
+
+class Imported(torch.nn.Module):
+    def __init__(self, raw, table):
+        super().__init__()
+        self.layer, self.raw, self.holder = torch.nn.Linear(90, 4), raw, Holder(table)
+        self.data = raw[70:].clone()
+
+    @torch.no_grad()
+    def features(self, x):
+        return x @ self.holder.table.T
+
+    def forward(self, x):
+        return self.layer(self.features(x.data))
+
+    def score(self):
+        return self(self.data)
+
+
+def test_a_module_of_an_imported_class_keeps_its_constants_and_no_raw_data(run_in):
+    raw, table = 50 + torch.rand(83, 4), torch.rand(90, 4)
+    samples = torch.utils.data.TensorDataset(raw[:70] - 50, torch.arange(70) % 4)
+    data = {"train": samples, "clients": 2, "partition": "iid"}
+    result = run_in(Experiment(data=data, model={"name": Imported(raw, table)}, federation={"rounds": 1}))
+    contents = pickle.dumps(result)
+    assert table.numpy().tobytes() in contents
+    assert not any(row.numpy().tobytes() in contents for row in raw)
+
+
 def test_an_object_that_cannot_be_pickled_is_named_but_loses_no_result(tiny, run_in):
     lock = Lock()
     experiment = tiny(training={"schedule": lambda round: 1.0 + lock.locked()})
@@ -185,3 +378,28 @@ def test_runs_in_overlapping_threads_advise_processes(tiny, tmp_path):
     with ThreadPoolExecutor(2) as pool:
         assert [*pool.map(warns, "ab", [Waiting(), Waiting()])] == [True, True]
         assert not pool.submit(warns, "alone").result()
+
+
+@pytest.mark.parametrize("as_sections", [False, True])
+def test_an_earlier_experiment_gets_later_settings_as_a_stored_run_does(as_sections):
+    data, model = {"clients": 4}, {"name": "mlp", "trained": "head"}
+    if as_sections:
+        data, model = DataSection(**data), ModelSection(**model)
+    earlier = Experiment(data=data, model=model, training={"method": "spsa"})
+    del vars(earlier.data)["measure_targets"], vars(earlier.data)["scaling_reading"]
+    stored = earlier.model_dump()
+    del stored["model"]["centred_head"], vars(earlier.model)["centred_head"]
+    expected = complete(stored)
+    del vars(earlier.model)["init"]  # which has no history
+    with leaving_objects_out():
+        loaded = round_trip(earlier)
+    assert loaded.model_dump() == expected
+    assert loaded.replace(data={"clients": 5}).model.trained.name == "head"
+
+
+def test_an_earlier_experiment_keeps_the_declared_range_of_its_targets():
+    dataset = {"name": "table", "path": "rows.csv", "schema": "schema.toml", "kind": "numbers"}
+    earlier = Experiment(data={"dataset": dataset, "standardise_targets": "model"}, model={"loss": "mse"})
+    assert round_trip(earlier).data.measure_targets
+    del vars(earlier.data)["measure_targets"]
+    assert round_trip(earlier).data.measure_targets is False

@@ -1,7 +1,5 @@
 """Clients of data that say whose samples are whose have names, wherever a person reads of them."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data of a user's own without a class: tables, images, sequences, LEAF's files, data sets of other libraries."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

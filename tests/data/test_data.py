@@ -1,7 +1,5 @@
 """Data sets, how they are divided, and what a worker rebuilds from them."""
 
-from __future__ import annotations
-
 import gc
 import re
 import warnings

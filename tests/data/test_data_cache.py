@@ -1,7 +1,5 @@
 """Runs that follow one another in one process load an equal data set once, and no other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Owners, lists and classes keep their meaning, whatever is held back for validation and testing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

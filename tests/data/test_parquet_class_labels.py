@@ -58,6 +58,23 @@ def experiment(dataset, **tables):
     return fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "iid"}, **tables)
 
 
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_a_class_that_is_named_minus_one_is_a_class(has_schema, tmp_path, monkeypatch):
+    names = ["-1", "0", "1"]
+    monkeypatch.setitem(globals(), "NAMES", names)
+    path = save(tmp_path / "signs.parquet", names)
+    dataset = DATASETS["table"](path)
+    if has_schema:
+        (tmp_path / "schema.toml").write_text(str(draft_schema(Path(path), label="label")))
+        dataset = {"name": "table", "path": path, "label": "label", "schema": str(tmp_path / "schema.toml")}
+    result = fedgen.run(experiment(dataset, model="logistic"), tmp_path / "run", progress=False)
+    loaded = fedgen.load_data(experiment(dataset))
+    assert [*loaded.classes] == names
+    assert torch.cat([loaded.y, loaded.test_y]).bincount().tolist() == [20, 20, 20]
+    preparation = read_preparation(result.folder, experiment(dataset))
+    assert read_labelled(preparation, Path(path), tmp_path).y.bincount().tolist() == [20, 20, 20]
+
+
 def labels_by_input(dataset):
     inputs = dataset.x.floor() if dataset.schema else dataset.x
     return {(*x.tolist(), y) for x, y in zip(inputs, dataset.y.tolist(), strict=True)}

@@ -1,7 +1,5 @@
 """What each partition and feature skew promises; tests/data/test_data.py has what all partitions have in common."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """While data are read for more than a second, views say what is read, and how far."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """By their first readings, data sets are bit for bit what runs of earlier formats began with."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Targets of every kind: what a data set says of them, what takes them, and that models learn them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain
 from pathlib import Path

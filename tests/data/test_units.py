@@ -1,7 +1,5 @@
 """What is set in the data's units acts in them, whether the samples are standardised or not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The image of deploy/docker, built from Debian's packages, alone and as a Ray cluster of two containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

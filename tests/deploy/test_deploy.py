@@ -1,7 +1,5 @@
 """What deploy/ holds works with the programs that it is for; tests skip where such a program is missing."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

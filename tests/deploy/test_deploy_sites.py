@@ -1,7 +1,5 @@
 """What deploy/sites/ holds: the SuperLink behind a proxy that lets participants reach what they need, and no more."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """deploy/kubernetes: its resources, and what the operators of KubeRay and Prometheus make of them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A run and a sweep as a Ray job, submitted to a head on the loopback interface of a network namespace."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The services of deploy/sites under a running systemd, in a container without a network."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

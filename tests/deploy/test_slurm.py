@@ -1,7 +1,5 @@
 """deploy/slurm on a Slurm of two nodes, which are network namespaces of this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

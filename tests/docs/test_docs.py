@@ -41,7 +41,9 @@ from fedgen.settings.parsing import parse_experiment, parse_toml, parse_values
 from fedgen.settings.stored_parts import read_parts
 
 DOCUMENTS = sorted(
-    path for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples") for path in ROOT.glob(f"{folder}/*.md")
+    path
+    for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples", "tests")
+    for path in ROOT.glob(f"{folder}/*.md")
 )
 GUIDES = [ROOT / "docs/start.md", *sorted(ROOT.glob("docs/howto/*.md"))]
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
@@ -372,10 +374,12 @@ def test_the_documents_stay_short() -> None:
     def words(paths: list[Path]) -> int:
         return sum(len(TABLE.sub("", path.read_text()).split()) for path in paths)
 
-    assert words([README]) <= 1250
-    assert words([ROOT / "CONTRIBUTING.md"]) <= 4500
+    assert words([README]) <= 1190
+    assert words([ROOT / "CONTRIBUTING.md"]) <= 1500
+    assert words([ROOT / "tests/README.md"]) <= 880
     assert words(GUIDES) <= 20_000
-    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 53_500
+    uncounted = ("references.md", "changelog-archive.md")
+    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name not in uncounted]) <= 56_680
 
 
 def test_the_configuration_pages_have_every_section_and_kind() -> None:

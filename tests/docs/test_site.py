@@ -1,7 +1,5 @@
 """The documentation site builds without a warning, has every document, and its links lead somewhere."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from html.parser import HTMLParser

@@ -1,7 +1,5 @@
 """docs/howto/sites.md can be followed by the person at the server and those at the participants, word for word."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

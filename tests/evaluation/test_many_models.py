@@ -1,7 +1,5 @@
 """Many models are evaluated at once as they would be one after another."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Metrics over whole sets: scikit-learn's functions are the reference, however the samples are cut into blocks."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Weights of classes and smoothed targets in cross-entropy."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Every method needs no samples but one's own: participants that have no others come to the model of the simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

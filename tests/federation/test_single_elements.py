@@ -1,7 +1,5 @@
 """One of everything: one honest peer, one client, one class, one feature, one test sample, in all three loops."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Small cases of data, schedules and notes, each with a value from outside this code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Federated generators when processes are killed: the hash is that of the run that nothing happened to."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What methods that train a generator show of it, and series of images in the report."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

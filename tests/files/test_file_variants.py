@@ -1,7 +1,5 @@
 """A table gives the same data whichever program saved it, or an error that names the cause."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 import sys

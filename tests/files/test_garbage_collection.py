@@ -1,7 +1,5 @@
 """The search for garbage pauses while a table is read or torch is imported, and goes on afterwards as it was."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -109,7 +109,8 @@ def test_a_pattern_matches_what_glob_does(tmp_path, monkeypatch, pattern):
 
 
 @pytest.mark.parametrize("find", [files_below, lambda home: expand_pattern(home, "*/*.csv", "key")])
-def test_a_subfolder_of_data_is_not_left_out_in_an_outage(no_pauses, tmp_path, find):
+def test_a_subfolder_of_data_is_not_left_out_in_an_outage(no_pauses, tmp_path, find, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # which is searched first
     for name in ("x/a.csv", "y/a.csv"):
         write_text(tmp_path / name, "1")
 

@@ -1,7 +1,5 @@
 """Long tables are read block by block, and give the rows of the whole file."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 from io import StringIO

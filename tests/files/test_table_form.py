@@ -1,7 +1,5 @@
 """Predictions and synthetic rows can be saved in the form of the table that was read."""
 
-from __future__ import annotations
-
 import csv
 from datetime import datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A table in an Excel workbook is read as the same one in a CSV file, wherever fedgen reads tables."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """The GAN module and its parts: samples that do not affect each other, formulas, gradients of many clients at once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -11,10 +11,23 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.fedsyn.exhibits import report_copying
-from fedgen.judging.baselines import OWN_AXES, Neighbours, sample_gaussians
+from fedgen.judging.baselines import OWN_AXES, Neighbours, leading_axes, sample_gaussians
 from fedgen.server.screen.run_view import end_line
 
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("shape", [(300, 64), (64, 64), (40, 784), (5, 3), (1, 8)])
+def test_the_leading_axes_have_the_bits_of_svd_lowrank(shape, dtype):
+    x = torch.randn(shape, dtype=dtype)
+    torch.manual_seed(0)
+    deviations, axes = leading_axes(x, OWN_AXES)
+    torch.manual_seed(0)
+    _, values, vectors = torch.svd_lowrank(x, min(OWN_AXES + 10, *shape), niter=3)
+    assert torch.equal(deviations, values[:OWN_AXES] / len(x) ** 0.5)
+    assert torch.equal(axes, vectors.mT[:OWN_AXES])
+    assert axes.stride() == vectors.mT.stride()  # on which the rounding of later products depends
 
 
 def test_the_baseline_has_the_mean_and_covariance_of_each_class():

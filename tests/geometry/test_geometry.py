@@ -1,7 +1,5 @@
 """Statistics, shapes, samples and heads, against direct computation over random partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any

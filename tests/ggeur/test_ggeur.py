@@ -1,7 +1,5 @@
 """The method wrapper ggeur: its setup exchange, the samples that clients train on, its heads and its report."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -149,10 +149,10 @@ def test_an_encoder_of_images_and_texts_takes_smaller_images(kind):
 
 def test_frozen_layers_in_the_model_point_to_the_encoder(tmp_path):
     experiment = ggeur(None, model=nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, CLASSES)))
+    with_start = experiment.replace(training={"wrappers": [{"name": "ggeur", "start": "ridge"}]})
     with pytest.raises(fedgen.SettingError, match=r"data\.encoder"):
-        fedgen.run(experiment, tmp_path / "refused")
-    without_start = experiment.replace(training={"wrappers": [{"name": "ggeur", "start": "none"}]})
-    assert "data.encoder" in notes_of(fedgen.run(without_start, tmp_path / "noted"))
+        fedgen.run(with_start, tmp_path / "refused")
+    assert "data.encoder" in notes_of(fedgen.run(experiment, tmp_path / "noted"))
 
 
 @pytest.mark.parametrize(

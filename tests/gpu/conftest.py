@@ -2,6 +2,7 @@
 
 import gc
 import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,15 @@ def pytest_make_collect_report(collector):
 def pytest_itemcollected(item):
     if item.path.is_relative_to(Path(__file__).parent):
         item.add_marker("gpu")
+
+
+@pytest.fixture(autouse=True)
+def without_pending_notes():
+    """A test that trains without a run leaves its notes, which the next run would show."""
+    from fedgen.machine.gpu_notes import take_gpu_notes
+
+    yield
+    take_gpu_notes()
 
 
 @pytest.fixture
@@ -57,3 +67,22 @@ def limit_gpu(empty_gpu):
     held = torch.cuda.memory_reserved()
     yield lambda megabytes: torch.cuda.set_per_process_memory_fraction((held + megabytes * 2**20) / total)
     torch.cuda.set_per_process_memory_fraction(1.0)
+
+
+@pytest.fixture
+def passes(monkeypatch):
+    """Count the GPU's training passes that are "ordinary" or "replayed", and the graphs that are "recorded"."""
+    from fedgen.training.graphs.step_graphs import StepGraphs
+
+    counts = Counter()
+
+    def count_calls(name, **changes):
+        method = getattr(StepGraphs, name)
+        monkeypatch.setattr(
+            StepGraphs, name, lambda *given, **named: (counts.update(changes), method(*given, **named))[1]
+        )
+
+    count_calls("run", replayed=1)
+    count_calls("_run_python", replayed=-1, ordinary=1)
+    count_calls("_record", recorded=1)
+    return counts

@@ -264,11 +264,8 @@ def files(tmp_path_factory, on_head):
     return save_files(tmp_path_factory.mktemp("models"))
 
 
-CHEAP_FEATURES = ("test_loop", "custom_encoder", "gan_with_encoder_and_report")
-
-
 @pytest.mark.parametrize(
-    "feature", [name if name in CHEAP_FEATURES else pytest.param(name, marks=pytest.mark.slow) for name in FEATURES]
+    "feature", [name if name == "custom_encoder" else pytest.param(name, marks=pytest.mark.slow) for name in FEATURES]
 )
 def test_a_cpu_gets_no_more_samples_in_a_larger_run(feature, files, on_head, tmp_path):
     on_head(partial(check_cpu_passes, feature, files, tmp_path))

@@ -6,6 +6,7 @@ import pytest
 from on_gpus import needs_two_gpus, python
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gpus", [1, pytest.param(2, marks=[needs_two_gpus, pytest.mark.slow])])
 def test_every_check_passes(gpus, tmp_path):
     python(tmp_path, "-m", "fedgen.server", "doctor", "--gpu", gpus=range(gpus))

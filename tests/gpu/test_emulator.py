@@ -159,6 +159,33 @@ def test_a_graph_replays_its_kernels():
     assert y.tolist() == [4, 4, 4]
 
 
+def test_a_capture_runs_no_kernel():
+    x, graph = torch.zeros(3, device="cuda"), torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph, stream=torch.cuda.Stream()):
+        torch._foreach_add_([x], 1)  # it works in place, and returns nothing
+    assert x.tolist() == [0, 0, 0]
+    graph.replay()
+    assert x.tolist() == [1, 1, 1]
+
+
+def test_a_replay_draws_the_numbers_of_ordinary_kernels():
+    x, graph = torch.ones(50, device="cuda"), torch.cuda.CUDAGraph()
+
+    def draw():
+        return functional.dropout(x) + torch.rand_like(x)
+
+    with torch.cuda.graph(graph, stream=torch.cuda.Stream()):
+        drawn = draw()
+    torch.cuda.manual_seed(3)
+    expected = [draw() for _ in range(3)]
+    torch.cuda.manual_seed(3)
+    graph.replay()
+    first, second = drawn.clone(), draw()
+    graph.replay()
+    assert all(map(torch.equal, (first, second, drawn), expected, strict=True))
+    assert not first.equal(drawn)
+
+
 def test_a_wait_ruins_a_capture():
     x, stream = torch.zeros(3, device="cuda"), torch.cuda.current_stream()
     capture = torch.cuda.graph(torch.cuda.CUDAGraph(), stream=torch.cuda.Stream())

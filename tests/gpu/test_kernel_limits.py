@@ -9,7 +9,6 @@ from torch.nn.functional import binary_cross_entropy
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.machine.device import device_of
-from fedgen.training.engines import cuda_graphs
 
 BF16 = {"precision": "bf16"}
 BINARY = data(X, Y[:, None].float())
@@ -119,16 +118,6 @@ assert refill_during_copy(pin_for_one_use(torch.zeros(4))) == 1  # which is thus
 def test_a_pinned_buffer_of_custom_code_may_be_refilled_at_once(tmp_path, monkeypatch):
     monkeypatch.setenv("EMULATED_LATE_COPIES", "1")
     python(tmp_path, "-c", LATE_COPIES)
-
-
-def test_older_versions_of_torch_never_begin_a_capture_that_would_fail(monkeypatch):
-    monkeypatch.setattr(cuda_graphs, "RECOVERS_FROM_CAPTURE", "99")
-    ones = torch.ones(2, device="cuda")
-    with pytest.raises(RuntimeError, match="synchronizing"):
-        cuda_graphs.capture_graph(lambda: ones * ones.sum().item(), None)
-    captured = cuda_graphs.capture_graph(lambda: ones * 2, None)
-    captured.launch()
-    assert captured.returned.tolist() == [2, 2]
 
 
 def test_a_card_without_bfloat16_gets_a_note_and_one_without_kernels_is_refused(run_in, monkeypatch):

@@ -1,4 +1,4 @@
-"""On a GPU, a batch is split only if that saves thousands of tokens, and its lengths cost no wait."""
+"""On a GPU, a batch is split only if that saves more than a pass costs, and its lengths cost no wait."""
 
 import random
 from dataclasses import replace
@@ -12,6 +12,7 @@ from torch import nn
 
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings
+from fedgen.training import passes as passes_module
 
 pytestmark = [needs_emulator, pytest.mark.usefixtures("one_gpu")]
 
@@ -52,23 +53,25 @@ def passes_and_waits(trainer, block):
 
 
 @pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
-@pytest.mark.parametrize(("count", "groups"), [(16, [16]), (128, [127, 1])])
-def test_passes_and_waits(name, data, count, groups, folder):
+@pytest.mark.parametrize(
+    ("count", "pass_operations", "groups"),
+    [(128, passes_module.PASS_OPERATIONS, [128]), (128, 0, [128, 8]), (16, 16**2 * 1000, [16])],
+    ids=["a narrow model", "a wide model", "little padding"],
+)
+def test_passes_and_waits(name, data, count, pass_operations, groups, folder, monkeypatch):
+    """The 127 short texts and the long one are each padded with further rows."""
+    monkeypatch.setattr(passes_module, "PASS_OPERATIONS", pass_operations)
     files = dict.fromkeys(("train", "test"), f"{name}{count}.jsonl")
     training = {"device": "cuda", "engine": "sequential", "batch_size": count, "steps": STEPS}
     with restoring_torch_settings():
         federation = Federation(finetuning(folder, name, data | files).replace(training=training))
         trainer, model = federation.learner.trainer, federation.learner.model
         block = federation.block(torch.tensor([0]), model.initial(federation.streams, 0), {}, 0)
-        whole = replace(trainer, model=model.replace(ignores_padding=False))
-        for each in trainer, whole:  # the first steps load kernels
-            each.train(block)
+        trainer.train(block)  # the first steps load kernels
         passes, waits, of_model = passes_and_waits(trainer, block)
-        _, waits_before, of_model_before = passes_and_waits(whole, block)
-    print(f"{name}, {count}: waits of fedgen and the model {waits, of_model}, whole {waits_before, of_model_before}")
+        _, waits_of_one_step, _ = passes_and_waits(replace(trainer, steps=1), block)
     assert passes == groups * STEPS
-    assert waits < waits_before
-    assert len(groups) > 1 or of_model == of_model_before
+    assert (waits, of_model) == (waits_of_one_step, 0)
 
 
 def compute_loss(model, batch):

@@ -1,7 +1,5 @@
 """The server of real participants on one node of `networks`, behind the proxy of deploy/sites, and they on others."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the lists of docs/references.md from the paragraph "Source:" of each component's docstring."""
 
-from __future__ import annotations
-
 import inspect
 import re
 

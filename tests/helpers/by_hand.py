@@ -1,7 +1,5 @@
 """What tests of trained models compute without fedgen."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Mark all but a few cases of a parametrised test as slow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stored runs for tests of `fedgen compare`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

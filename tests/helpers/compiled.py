@@ -1,7 +1,5 @@
 """Engines for parametrised tests: the native one is skipped where its kernels are not compiled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The schema of a custom resource of Kubernetes, strict: unknown keys are mistakes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Write a data file, and load it as a data set."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

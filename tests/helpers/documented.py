@@ -1,7 +1,5 @@
 """The commands with which the documents and deploy/ray start a cluster, run on two nodes of `networks`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """What stands in a picture."""
 
-from __future__ import annotations
-
 from fedgen.server.drawing.canvas import Canvas, TextLine
 
 

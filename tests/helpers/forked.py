@@ -1,7 +1,5 @@
 """Programs in processes of their own, forked from one that has imported fedgen and torch: that takes three seconds."""
 
-from __future__ import annotations
-
 import atexit
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Ray's head on this machine, in a process of its own, as `ray start` on the command line makes it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Runs to which something happens, such as kill -9, for tests that compare them with runs that nothing happened to."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Stored runs for tests of the labels of settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

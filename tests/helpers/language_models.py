@@ -1,7 +1,5 @@
 """Tiny language models with random weights and a tokenizer of whole words, and conversations for them."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

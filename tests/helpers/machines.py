@@ -1,7 +1,5 @@
 """Ray on the nodes of `networks`, and runs that use it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

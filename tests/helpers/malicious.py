@@ -1,7 +1,5 @@
 """A server in memory that asks the product's own sites whatever it likes, and small tables for them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

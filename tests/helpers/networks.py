@@ -1,7 +1,5 @@
 """Machines of their own: network namespaces, joined by a bridge."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

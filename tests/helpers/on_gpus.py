@@ -7,6 +7,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -87,6 +88,23 @@ class GpuLog(fedgen.Observer):
 def completed(result):
     assert result.state == "completed", result.message
     return result
+
+
+class _Counts(fedgen.Observer):
+    def __init__(self):
+        self.totals = []
+
+    def round(self, record):
+        from emulated_kernels import counters
+
+        self.totals.append(counters())
+
+
+def counts_by_round(experiment, folder):
+    """Run an experiment, and return the emulator's counts of every round but the first and the last."""
+    counts = _Counts()
+    completed(fedgen.run(experiment, folder / "run", observers=[counts], progress=False))
+    return [{name: after[name] - before[name] for name in after} for before, after in pairwise(counts.totals[:-1])]
 
 
 def events(result):

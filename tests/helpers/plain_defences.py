@@ -1,7 +1,5 @@
 """Plain implementations of FLAME, the robust learning rate, AlignIns, SignGuard and FLDetector, on whole rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """A plain table, of which tests save variants."""
 
-from __future__ import annotations
-
 import csv
 import io
 from typing import Any

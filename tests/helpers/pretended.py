@@ -5,11 +5,9 @@ CUDA's device checks, its errors in deterministic mode and, on request, CUDA gra
 autocast, and it rounds and draws as the CPU does.
 """
 
-from __future__ import annotations
-
 import warnings
-from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -22,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mod
 from fedgen.machine import device, random_generator
 from fedgen.spsa import directions
 from fedgen.spsa.kernels import by_torch
-from fedgen.training.engines import cuda_graphs
+from fedgen.training.graphs import capture
 
 torch.utils._device._device_constructors()  # cached: it must see torch.tensor before the mock replaces it
 
@@ -276,6 +274,7 @@ class PretendedGpu(TorchDispatchMode):
         self.cuda = Cuda(count, capacity)
         self.graphs, self.triton = graphs, triton
         self._recording: list[Any] | None = None
+        self._activity = capture.GpuActivity()
         self._patches: list[ExitStack] = []
 
     def __enter__(self) -> Any:
@@ -292,7 +291,16 @@ class PretendedGpu(TorchDispatchMode):
         if not self.triton:
             stack.enter_context(patch.object(directions, "choose_gpu_kernel", lambda device: by_torch))
         if self.graphs:
-            stack.enter_context(patch.multiple(cuda_graphs, DEVICES=(GPU.type,), capture_graph=self._captured))
+            stack.enter_context(
+                patch.multiple(
+                    capture,
+                    DEVICES=(GPU.type,),
+                    capture_graph=self._captured,
+                    watching_gpu=self._watching,
+                    gpu_generator=torch.Generator,
+                    available_bytes=lambda: self.cuda.capacity,
+                )
+            )
         self._patches.append(stack)
         return super().__enter__()
 
@@ -312,6 +320,7 @@ class PretendedGpu(TorchDispatchMode):
         if torch.Tag.inplace_view in func.tags and isinstance(args[0], OnGpu):  # such as unsqueeze_
             return return_and_correct_aliasing(func, args, kwargs, result)
         if self._recording is None:
+            self._activity.has_waited |= self.graphs and bool(syncs_of(func, args, result))
             self.observe(func, args, kwargs, result)
         elif syncs_of(func, args, result):
             raise RuntimeError(f"{func}: operation not permitted when stream is capturing")
@@ -326,7 +335,15 @@ class PretendedGpu(TorchDispatchMode):
     def launched(self) -> None:
         """Called for each launch of a graph or of a custom kernel."""
 
-    def _captured(self, work: Callable[[], Tensor], memory: Any) -> cuda_graphs.Captured:
+    @contextmanager
+    def _watching(self) -> Iterator[capture.GpuActivity]:
+        self._activity = capture.GpuActivity()
+        try:
+            yield self._activity
+        finally:
+            self._activity = capture.GpuActivity()
+
+    def _captured(self, work: Callable[[], Any], pool: Any) -> capture.Captured:
         """Like a CUDA graph, a launch repeats the kernels on the same memory and runs no Python code of `work`."""
         self._recording = operations = []
         try:
@@ -342,7 +359,7 @@ class PretendedGpu(TorchDispatchMode):
                         if old.data_ptr() != new.data_ptr():
                             old.copy_(new)
 
-        return cuda_graphs.Captured(returned, launch)
+        return capture.Captured(returned, launch)
 
 
 def _same_memory(tensor: OnGpu) -> Tensor:

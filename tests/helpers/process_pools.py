@@ -1,7 +1,5 @@
 """Experiments, tasks and fixtures for tests of the process pool."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Skip a test if an external program is missing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

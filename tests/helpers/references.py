@@ -1,7 +1,5 @@
 """Builds the files that `make reference` stores in the package: the starter files and the components' parameters."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from dataclasses import asdict, is_dataclass
@@ -11,6 +9,7 @@ from fedgen import registry
 from fedgen.migrations.history import changes_of, is_historical
 from fedgen.server.commands.starters import written_for
 from fedgen.server.experiment_file import pair
+from fedgen.settings.choice import Choice, PartKind
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import types_of
 from fedgen.settings.sections import ModelSection
@@ -70,7 +69,7 @@ def _commented(experiment: Experiment, name: str, values: Mapping[str, object] |
 
 def names_of_parts() -> dict[str, dict[str, Any]]:
     """{"types": {kind: {part: {parameter: type}}}, "optimizers": {method: the one that it suggests},
-    "defaults": {kind of wrappers: {part: {parameter: default}}}}, and {kind: {part: value}} for each declaration.
+    "defaults": {one of `STATED`: {part: {parameter: default}}}}, and {kind: {part: value}} for each declaration.
 
     `make reference` stores it, so that no part is imported for a misspelt name: torch takes seconds.
     """
@@ -84,7 +83,7 @@ def names_of_parts() -> dict[str, dict[str, Any]]:
         },
         "optimizers": {method: optimizer["name"] for method, optimizer in suggested.items() if optimizer},
         "defaults": {
-            kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
+            kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in STATED
         },
         "versioned_defaults": _versioned_defaults(),
         **{attribute: _declarations(attribute) for attribute in DECLARATIONS},
@@ -111,10 +110,15 @@ def _declarations(attribute: str) -> dict[str, dict[str, Any]]:
     return found
 
 
-WRAPPERS = ("wrapper", "rule_wrapper")
-"""Kinds of parts of which an experiment has a list."""
+STATED = ("attack", "method", "rule", "rule_wrapper", "wrapper")
+"""Kinds of parts whose parameters a table of runs states, unless they are the defaults."""
 
 
 def _defaults_of(part: registry.Maker) -> dict[str, Any]:
     fields = registry.parameters(part).model_fields
-    return {name: field.default for name, field in fields.items() if not field.is_required()}
+    defaults = {name: field.default for name, field in fields.items() if not field.is_required()}
+    for name, default in defaults.items():
+        if isinstance(default, Choice):
+            kind = next(mark for mark in fields[name].metadata if isinstance(mark, PartKind))
+            defaults[name] = kind.complete(default).model_dump()
+    return defaults

@@ -1,7 +1,5 @@
 """One image in several colour modes and file formats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

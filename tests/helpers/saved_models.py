@@ -1,7 +1,5 @@
 """Small models with random weights, as transformers saves them, and texts for them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

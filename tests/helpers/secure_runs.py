@@ -1,7 +1,5 @@
 """Cross-silo runs with secure aggregation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cross-silo runs with in-memory sites."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sample files for a site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A small table for a site."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real participants without a network: every request and answer is the bytes that a network would carry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Some hundred small tables as people save them, each with settings that ask something else of its columns."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -1,7 +1,5 @@
 """What processes listen on, and whether it answers strangers. As a program: python sockets.py ADDRESS PORT ..."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 tests/stored/README.md has the command.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

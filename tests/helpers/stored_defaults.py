@@ -3,8 +3,6 @@
 tests/stored/README.md has the command. The tests call the same programs again with today's code.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

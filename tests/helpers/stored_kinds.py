@@ -4,8 +4,6 @@ tests/stored/README.md has the command. For commits before 8b1c6849, use this fi
 Without names of kinds after the folder, all of `KINDS`, a study and a run of sites are written.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unpacks the run folders that earlier versions wrote (tests/stored/README.md), and copies them for tests."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from contextlib import suppress

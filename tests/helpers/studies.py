@@ -1,7 +1,5 @@
 """Small sweeps that run in the test's process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from pathlib import Path
@@ -40,8 +38,11 @@ SMALL: dict[str, Any] = {
 class Here:
     """Plays the runs of a study in this process, which saves the start of others."""
 
-    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, heard: Callable[[Any], None]) -> None:
+    def __init__(
+        self, jobs: Sequence[RunJob], at_once: int, log: Path, heard: Callable[[Any], None], sharing: object = None
+    ) -> None:
         self.jobs = jobs
+        self.at_once = at_once
         self.heard = heard
 
     def __enter__(self) -> Here:

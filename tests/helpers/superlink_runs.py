@@ -1,7 +1,5 @@
 """Cross-silo runs on a real Flower SuperLink."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Train on a table, and export the model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

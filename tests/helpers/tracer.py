@@ -7,8 +7,6 @@ with Tracer() as tracer:
     assert counts.syncs == 0, counts.where("syncs")
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """Models and blocks of clients for tests of the training engines."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

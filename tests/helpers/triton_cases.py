@@ -1,7 +1,5 @@
 """Tests of SPSA's kernel in Triton's interpreter; test_triton.py runs them with TRITON_INTERPRET=1."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any

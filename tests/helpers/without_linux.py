@@ -1,7 +1,5 @@
 """Makes a process look like one on macOS to fedgen. Libraries such as torch and Ray still see the real system."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import multiprocessing

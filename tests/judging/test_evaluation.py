@@ -1,7 +1,5 @@
 """Judging of synthetic samples: every number against a slow reference, known answers, degenerate sets."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from math import isnan, nan

@@ -1,7 +1,5 @@
 """Client state stays on the GPU of a run in one process if it has room, and that changes no result."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from tracer import Tracer

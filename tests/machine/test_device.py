@@ -1,7 +1,5 @@
 """training.device: what is on a GPU stays there, and what is of the host is brought to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

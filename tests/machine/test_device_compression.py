@@ -1,7 +1,5 @@
 """training.device with compression, client selection and a buffer; built-in compressors compute on the device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

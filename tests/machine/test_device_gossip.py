@@ -1,7 +1,5 @@
 """training.device in gossip: models stay on a GPU, and graphs, weights and observations on the host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Noise on a grid: its laws, and what somebody sees who knows all data but one."""
 
-from __future__ import annotations
-
 from math import log2
 
 import numpy as np

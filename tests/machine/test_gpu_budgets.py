@@ -1,7 +1,5 @@
 """What a round asks of the GPUs of several workers: syncs, models copied to or from the host, and copies in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults of training and evaluation that only a GPU would show, found on the mock GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

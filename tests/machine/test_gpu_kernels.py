@@ -1,7 +1,5 @@
 """Which kernels a GPU is given: deterministic ones, none that need a compiler, and steps that graphs can record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -27,7 +25,7 @@ from fedgen.machine.process import (
     restoring_torch_settings,
 )
 from fedgen.settings.experiment import Experiment
-from fedgen.training.engines.cuda_graphs import Recordings
+from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
 
 Tiny = Callable[..., Experiment]
 
@@ -104,21 +102,25 @@ def test_affine_is_deterministic_on_a_gpu_and_equals_grid_sample(
 
 
 def test_a_step_that_cannot_be_recorded_is_named_and_others_are_recorded() -> None:
-    def uploading(x: Tensor, out: Tensor) -> Tensor:
-        return torch.mul(x, x.new_tensor([2.0, 3.0]), out=out) + 1
+    calls = []
 
-    def prepared(x: Tensor, out: Tensor) -> Tensor:
-        return torch.mul(x, constant((2.0, 3.0), x.device, x.dtype), out=out) + 1
+    def uploading(x: Tensor) -> tuple[Tensor]:
+        calls.append("uploading")
+        return (x * x.new_tensor([2.0, 3.0]) + 1,)
+
+    def prepared(x: Tensor) -> tuple[Tensor]:
+        calls.append("prepared")
+        return (x * constant((2.0, 3.0), x.device, x.dtype) + 1,)
 
     with PretendedGpu(graphs=True):
-        recordings = Recordings()
-        for compute in [uploading] * 3 + [prepared] * 3:
-            x, out = torch.ones(2, device=GPU), torch.empty(2, device=GPU)
-            assert recordings(compute.__name__, compute, [x], out).tolist() == [3, 4]
-    assert [recording is not None for recording in recordings.known.values()] == [False, True]
+        graphs, module = StepGraphs(), torch.nn.Identity()
+        for compute in [uploading] * 5 + [prepared] * 5:
+            (result,) = graphs.run(GraphStep(compute.__name__, module), compute, (torch.ones(2, device=GPU),))
+            assert result.tolist() == [3, 4]
+    assert calls == ["uploading"] * 5 + ["prepared"] * 3  # twice as usual, and once in the capture
     [note] = take_gpu_notes()
     assert "without a CUDA graph" in note
-    assert "not permitted when stream is capturing" in note
+    assert "waits for the GPU" in note
 
 
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "augment": ["affine", "cutout", "translate"]}

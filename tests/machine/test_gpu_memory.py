@@ -1,7 +1,5 @@
 """A GPU with too little memory: fewer workers share it, then fewer clients train at once; no client is to blame."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """Noise is drawn on the GPU, and secret noise has the distribution that it has on the host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Memory that blocks of clients leave behind goes back to the system."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The mock GPU and its tracer, on which the other GPU tests rely."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from pretended import GPU, IN_WORKERS, OnGpu, PretendedGpu
@@ -9,7 +7,8 @@ from torch import Tensor
 from tracer import Tracer
 
 from fedgen.machine.device import OutOfMemory, device_name, device_of, gpu_errors, gpus, peak_gpu_bytes
-from fedgen.training.engines.cuda_graphs import AsProducts, Recordings, convolving_on
+from fedgen.training.engines.convolution_products import AsProducts, convolving_on
+from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
 
 
 def test_every_module_finds_the_mock_without_a_patch_of_its_own() -> None:
@@ -63,17 +62,16 @@ def test_the_tracer_has_a_limit_of_memory() -> None:
 def test_a_graph_is_one_launch_and_runs_no_python() -> None:
     calls = []
 
-    def doubled(x: Tensor, out: Tensor) -> Tensor:
+    def doubled(x: Tensor) -> tuple[Tensor, Tensor]:
         calls.append(x)
-        torch.mul(x, 2, out=out)
-        return (x + 1).exp().log().sum(0, keepdim=True)
+        return x * 2, (x + 1).exp().log().sum(0, keepdim=True)
 
     with Tracer(graphs=True) as tracer:
-        recordings = Recordings()
+        graphs, step = StepGraphs(), GraphStep("doubled", torch.nn.Identity())
         for number in range(4):
-            x, out = torch.full((3,), float(number), device=GPU), torch.empty(3, device=GPU)
+            x = torch.full((3,), float(number), device=GPU)
             with tracer.counting() as counts:
-                returned = recordings("doubled", doubled, [x], out)
+                out, returned = graphs.run(step, doubled, (x,))
             assert (returned.item(), out.tolist()) == (pytest.approx(3 * number + 3), [2 * number] * 3)
     assert len(calls) == 3
-    assert counts.launches == 3  # with the copies of input and output
+    assert counts.launches == 2  # with the copy of the input

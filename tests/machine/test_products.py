@@ -135,6 +135,15 @@ def test_transformed_calls_take_the_ordinary_path(call, kernel_calls):
     assert not kernel_calls
 
 
+def test_torchs_switch_turns_the_kernel_off(kernel_calls):
+    x, weight = torch.randn(ROWS, WIDE), torch.randn(WIDE, WIDE)
+    with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None):
+        products.linear(x, weight)
+        assert (kernel_calls, products.kernel_name()) == ([], products.PLAIN_KERNEL)
+    products.linear(x, weight)
+    assert kernel_calls
+
+
 class Doubled(nn.Linear):
     def forward(self, x):
         return 2 * functional.linear(x, self.weight)

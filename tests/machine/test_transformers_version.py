@@ -21,7 +21,7 @@ def test_the_lowest_version_is_that_of_every_extra():
     assert set(re.findall(r'"transformers>=([\d.]+)"', project)) == {LOWEST_VERSION}
 
 
-@pytest.mark.parametrize(("version", "is_old"), [("4.57.6", True), ("5.3.0", True), ("5.8.0", False), ("5.27", False)])
+@pytest.mark.parametrize(("version", "is_old"), [("4.57.6", True), ("5.8.0", True), ("5.9.0", False), ("5.27", False)])
 def test_an_old_version_gets_one_warning_and_the_doctor_lists_it(monkeypatch, version, is_old):
     monkeypatch.setattr(transformers_version, "installed_version", lambda: version)
     monkeypatch.setitem(sys.modules, "transformers", None)

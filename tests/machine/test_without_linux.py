@@ -1,7 +1,5 @@
 """Runs, sweeps and reports work without the calls that only Linux has, which one module contains."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 Client i holds n_i copies of one sample (a_i, b_i): f_i(w) = a_i (w - b_i)^2 / 2, two columns of w with the same a_i.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

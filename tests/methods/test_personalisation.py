@@ -1,7 +1,5 @@
 """Methods in which parts of the model stay with the clients: which models they can divide."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Layers that are not trained are computed once for each sample, and nothing else changes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from copy import deepcopy

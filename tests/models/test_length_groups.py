@@ -34,7 +34,8 @@ def test_groups_have_the_least_cost(lengths, pass_tokens):
     def cost(groups):
         return sum(pass_tokens + len(group) * max(group) for group in groups)
 
-    groups, ordered = group_rows(torch.tensor(lengths), pass_tokens), sorted(lengths)
+    groups = group_rows(torch.tensor(lengths), lambda rows, width: pass_tokens + rows * width)
+    ordered = sorted(lengths)
     all_cuts = (cuts for count in range(len(lengths)) for cuts in combinations(range(1, len(lengths)), count))
     least = min(cost([ordered[a:b] for a, b in pairwise([0, *cuts, len(lengths)])]) for cuts in all_cuts)
     assert sorted(torch.cat(groups).tolist()) == list(range(len(lengths)))

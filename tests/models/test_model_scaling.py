@@ -376,7 +376,7 @@ def test_declared_ranges_scale_private_and_plain_runs_alike_without_reading_a_ro
     (tmp_path / "schema.toml").write_text(SCHEMA)
     found = []
     for targets, privacy in (PRICE, {}), (PRICE, {"epsilon": 4.0}), (PRICE / 2, {"epsilon": 4.0}):
-        experiment = houses(tmp_path / "t.csv", targets, privacy=privacy)
+        experiment = houses(tmp_path / "t.csv", targets, {"measure_targets": False}, privacy=privacy)
         federation = Federation(experiment.replace(data={"dataset": {"schema": str(tmp_path / "schema.toml")}}))
         found.append((federation.dataset.model_scaling.record(), federation.experiment.training.optimizer.params["lr"]))
     assert found[0][0] == found[1][0]

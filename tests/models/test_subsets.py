@@ -1,7 +1,5 @@
 """Which parameters of a model are trained, and what is left of them in the model that is exported."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Training that begins with the weights of a file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Training with noise for each sample: against a plain engine, against its promise, and what it refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

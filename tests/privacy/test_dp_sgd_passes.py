@@ -7,6 +7,7 @@ import torch
 from language_models import CHAT, TEXTS, finetuning, save_language_models
 from token_records import collated, one_step, tagged
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from fedgen import SettingError, run
@@ -211,3 +212,34 @@ def test_a_model_object_trains_with_its_dropout(data, models, tmp_path):
     model = loader.from_pretrained(models / "gpt", resid_pdrop=0.1)
     experiment = finetuning(models, "gpt", data).replace(model={"name": model}, privacy=PRIVATE)
     assert run(experiment, tmp_path / "run").privacy["epsilon"]["sample"] == pytest.approx(8.0, rel=0.01)
+
+
+class Checkpointing(nn.Module):
+    """Its block occurs twice, and is computed again in the backward pass unless `is_reentrant` is None."""
+
+    def __init__(self, is_reentrant):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.head, self.is_reentrant = nn.Linear(64, 8), nn.Linear(8, 10), is_reentrant
+        layer = nn.Linear(8, 8)
+        self.block = nn.Sequential(layer, nn.Tanh(), nn.Dropout(0.2), layer, nn.Tanh())
+
+    def forward(self, x):
+        x = self.first(x.flatten(1))
+        if self.is_reentrant is None or not self.training:
+            return self.head(self.block(x))
+        return self.head(checkpoint(self.block, x, use_reentrant=self.is_reentrant))
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("privacy", [PRIVATE | {"clip": 1.0}, {}], ids=["private", "plain"])
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_checkpointed_activations_change_no_step(is_reentrant, privacy, tiny, run_in):
+    def weights(name, module, **training):
+        training |= {"steps": 3, "batch_size": 4, "optimizer": {"name": "sgd", "lr": 0.5}}
+        experiment = tiny(model={"name": module}, training=training, privacy=privacy, federation={"rounds": 2})
+        return run_in(experiment, name).model().state_dict()
+
+    torch.testing.assert_close(
+        weights("with", Checkpointing(is_reentrant)), weights("without", Checkpointing(None), engine="sequential")
+    )

@@ -1,7 +1,5 @@
 """A run has an epsilon only if its noise covers everything in it. Otherwise it is refused, or says why it has none."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -68,8 +66,9 @@ def tokens(file: str) -> dict[str, Any]:
 
 
 @pytest.fixture
-def private(tiny: Tiny, tmp_path: Path) -> Tiny:
-    """Return `tiny` with a data directory of small files."""
+def private(tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Tiny:
+    """Return `tiny` with a data directory of small files. It is also the working directory, for "./name"."""
+    monkeypatch.chdir(tmp_path)
     x, y = np.random.default_rng(0).integers(0, 256, (60, 8, 8), dtype=np.uint8), np.arange(60) % 2
     np.savez(tmp_path / "images.npz", x_train=x[:40], y_train=y[:40], x_test=x[40:], y_test=y[40:])
     rows = x.reshape(60, -1) / 255

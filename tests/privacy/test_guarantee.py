@@ -1,7 +1,5 @@
 """Every epsilon that is shown belongs to what is shown: a model, one of a client, the choice among several runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The ledger: what releases cost together, who paid, and that runs keep it."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace

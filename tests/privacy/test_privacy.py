@@ -1,7 +1,5 @@
 """The accountant against closed forms and dp-accounting, and noise on statistics against its promise."""
 
-from __future__ import annotations
-
 from math import exp, inf
 from pathlib import Path
 from statistics import NormalDist

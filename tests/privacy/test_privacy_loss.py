@@ -1,7 +1,5 @@
 """Epsilon of releases that are made of a share of the units, against dp-accounting and against what must hold."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import log1p, sqrt
 from time import process_time

@@ -1,7 +1,5 @@
 """What is done to everything that leaves a participant: no method passes it by."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What Skellam noise loses exactly, against what the ledger charges: that of Gaussian noise with the same deviation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What runs spend of their participants' privacy: kept through kills, told everywhere, and bounded by a budget."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The benchmarks still run: each in its tiny preset, as a user would start it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -17,7 +15,9 @@ from paths import ROOT
         pytest.param("engines", ("fedgen, stacked", "fedgen, sequential", "fedgen, vmap"), marks=pytest.mark.slow),
         pytest.param("byzantine_round", ("plain loop", "fedgen, `auto`"), marks=pytest.mark.slow),
         pytest.param("own_algorithm", ("FedProto", "FedGen"), marks=pytest.mark.slow),
-        pytest.param("pretrained", ("SmolLM2, LoRA", "SPSA"), marks=[pytest.mark.slow, pytest.mark.transformers]),
+        pytest.param(
+            "pretrained", ("SmolLM2, LoRA", "SmolLM2, SPSA"), marks=[pytest.mark.slow, pytest.mark.transformers]
+        ),
         pytest.param("own_task", ("U-Net", "GRU"), marks=pytest.mark.slow),
         pytest.param("whole_runs", ("`readme` |", "`gossip_recipe` |"), marks=pytest.mark.slow),
         pytest.param("loading", ("plain loop, persistent workers", "fedgen, `compute_loss`"), marks=pytest.mark.slow),
@@ -46,8 +46,7 @@ from paths import ROOT
         ),
         ("workers", ("one core, s | two cores, s", "MLP |")),
         pytest.param("rules", ("krum | 20 | 2", "optimal ALIE | 20", "1 iteration"), marks=pytest.mark.slow),
-        pytest.param("gpu", ("plain loop", "fedgen, vmap"), marks=pytest.mark.slow),
-        pytest.param("gpu_copies", ("with room", "the gossip recipe"), marks=pytest.mark.slow),
+        pytest.param("gpu", ("speed / plain loop", "gossip |"), marks=pytest.mark.slow),
         ("privacy", ("3 | 100,000", "1.8282 in")),
         pytest.param("private", ("epsilon | fedgen", "2 |", "8 |"), marks=pytest.mark.slow),
         pytest.param(

@@ -1,7 +1,5 @@
 """fedgen as others install it: into an environment of its own, with the oldest and the newest packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

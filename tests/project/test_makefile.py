@@ -1,7 +1,5 @@
 """`make setup` shows what pip does, with a Python that pretends to install."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Bad input on the command line: one paragraph with setting and fix, the right exit code, nothing lost."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The experiment file: defaults, identity, overrides, and what a mistake in it is called."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

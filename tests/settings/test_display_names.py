@@ -1,7 +1,5 @@
 """People read one word for one thing: settings and parts have the same names in tables, pictures and reports."""
 
-from __future__ import annotations
-
 import csv
 from dataclasses import replace
 from pathlib import Path

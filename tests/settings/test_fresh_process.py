@@ -1,7 +1,5 @@
 """Experiment files load in a process that has imported no part yet, whose names are checked first."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Keys and parts in a wrong table of an experiment file: the message says where they belong."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedgen.errors import SettingError

@@ -1,7 +1,5 @@
 """Keys and parts that do not exist are told before torch is imported, and with the sentences of the full check."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import nullcontext

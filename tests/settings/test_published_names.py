@@ -1,7 +1,5 @@
 """Published names are accepted where they mean one configuration, and explained where they do not."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Settings and lists as people type and paste them."""
 
-from __future__ import annotations
-
 import json
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """Directions: every implementation gives the bits of a slow reference, written from `Streams.words`."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 from math import inf

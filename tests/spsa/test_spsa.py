@@ -1,11 +1,10 @@
 """One-byte SPSA as a method: runs, their log, faults and Byzantine clients."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -247,7 +246,10 @@ def test_a_run_of_another_method_has_no_log(tmp_path: Path, tiny: Callable[..., 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"aggregation": {"rule": "median"}}, "aggregation.rule = .*median.* set training.method.shared = true"),
+        (
+            {"aggregation": {"rule": "median"}, "training": {"method": {"name": "spsa", "shared": False}}},
+            "aggregation.rule = .*median.* set training.method.shared = true",
+        ),
         ({"aggregation": {"norm_limit": 2.0}}, "aggregation.norm_limit = 2.0 .* set training.method.shared = true"),
         ({"aggregation": {"wrappers": ["nnm"]}}, r'aggregation.wrappers = \["nnm"\] has no effect'),
         ({"aggregation": {"f": 2}}, "aggregation.f = 2 has no effect with training.method 'spsa'"),
@@ -371,6 +373,15 @@ def test_a_client_whose_weights_differ_ends_the_run(tmp_path: Path, user_module:
     )
     with pytest.raises(RunFailed, match=r"client \d.*other weights.*round 4"):
         run(build_experiment(model={"name": "changing:Net"}), tmp_path / "run")
+
+
+@pytest.mark.parametrize("engine", ["sequential", "stacked"])
+def test_clients_that_share_a_replica_hash_it_once(engine: str, tmp_path: Path) -> None:
+    """The log gets the hash after the fourth round, and the fifth compares it."""
+    experiment = build_experiment().replace(training={"engine": engine, "block": 2}, federation={"rounds": 5})
+    with patch.object(Replica, "digest", autospec=True, side_effect=Replica.digest) as digest:
+        run(experiment, tmp_path / "run")
+    assert digest.call_count == 2
 
 
 @pytest.mark.extra

@@ -1,7 +1,5 @@
 """Replicas, codes and the log of one-byte SPSA, without a run around them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An exporter of metrics is one file: an observer that is registered with its parameters."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Who watches a run: told in order, dropped when they raise, and able to stop it but not to change it."""
 
-from __future__ import annotations
-
 import csv
 import json
 import logging

@@ -1,7 +1,5 @@
 """Metrics for Prometheus: what a scrape finds during a run, at the end, and when a port is taken."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -1,7 +1,5 @@
 """One round as a value, and as a line of metrics.jsonl."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,9 +1,7 @@
 """TensorBoard, MLflow and Weights & Biases: one run of theirs for one of ours, also when it is resumed.
 
-The tests marked `track` need the packages; CONTRIBUTING.md says how to run them.
+The tests marked `track` need the packages; `make extratest` runs them.
 """
-
-from __future__ import annotations
 
 import json
 import threading

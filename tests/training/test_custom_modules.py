@@ -1,7 +1,5 @@
 """A user's own modules: the engine that is chosen trains them as a plain loop would, or says why it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from threading import Lock
@@ -22,7 +20,7 @@ from fedgen.training.batches import draw_batches
 from fedgen.training.engine_interface import Task, optimizer_steps_of
 from fedgen.training.engines import vmap
 from fedgen.training.engines.choose import choose_engine
-from fedgen.training.engines.cuda_graphs import AsProducts
+from fedgen.training.engines.convolution_products import AsProducts
 from fedgen.training.optimizers import Sgd
 
 

@@ -1,7 +1,5 @@
 """A local step of the sequential engine: what it asks of a GPU, gradient accumulation and activation checkpointing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Schedules act on the rounds of a run, whatever its length, and on nothing but them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Updates that are added without being written: the sum, the admission and the metrics of written ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Local training: batches against a plain list, fast engines against the reference engine, optimisers against torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Backdoor unlearning: its parts against plain implementations, and runs that use it."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Twenty small modules: every engine agrees with the reference on each of them, or refuses it by name."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable

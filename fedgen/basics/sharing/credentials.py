@@ -1,7 +1,5 @@
 """Recognises credentials, which travel to a cluster only if `runtime.send` names them."""
 
-from __future__ import annotations
-
 import os
 import pickletools
 import re

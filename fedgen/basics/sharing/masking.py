@@ -3,8 +3,6 @@
 It needs more evidence than `is_credential`: a hidden option joins the rows of a comparison, and a key stops an export.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Mapping, Sequence

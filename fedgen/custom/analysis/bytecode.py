@@ -1,7 +1,5 @@
 """Reads from the bytecode of a function which globals it uses, without running it."""
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Iterator
 from itertools import pairwise

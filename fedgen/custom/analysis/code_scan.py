@@ -4,8 +4,6 @@ Bytecode does not show to which object an attribute belongs. So `config.LR` coun
 module `config`, and the name LR occurs anywhere in the scanned code.
 """
 
-from __future__ import annotations
-
 import dis
 import os
 import sys

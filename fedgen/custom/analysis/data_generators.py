@@ -4,8 +4,6 @@ A random transform may hold a generator of its own, as in `self.rng = np.random.
 reaches. A breadth-first search finds these: it follows the data set's attributes, and the names in its methods.
 """
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections import deque

@@ -3,8 +3,6 @@
 Array indices, ranks and sizes are not among them, as code derives seeds and shards from those.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

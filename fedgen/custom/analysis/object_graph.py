@@ -1,7 +1,5 @@
 """Lists the objects to which a Python object refers, without reading arrays or samples."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType

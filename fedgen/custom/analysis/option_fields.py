@@ -1,7 +1,5 @@
 """Finds in the bytecode of a function which fields of a variable it reads, as in `args.lr` or `config["lr"]`."""
 
-from __future__ import annotations
-
 import dis
 import sys
 from argparse import Namespace

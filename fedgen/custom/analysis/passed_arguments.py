@@ -1,7 +1,5 @@
 """Finds in the bytecode of a function the variables that it passes to other functions."""
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

@@ -13,8 +13,6 @@ Its `Reach` has train and nets as `required` modules. A worker may never need pl
 ("train", "LOSSES"), and the latter is also `written`.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Container, Iterable, Iterator

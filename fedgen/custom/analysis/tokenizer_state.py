@@ -1,7 +1,5 @@
 """Separates the vocabulary and the settings of a tokenizer of transformers from what its calls leave behind."""
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from typing import Any

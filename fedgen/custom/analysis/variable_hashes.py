@@ -7,8 +7,6 @@ Each variable also has a *portable* hash, which leaves out docstrings and what d
 project. A variable is unchanged if any of its hashes is. Both are stable hashes, as `fingerprint.py` defines them.
 """
 
-from __future__ import annotations
-
 import dis
 import io
 import os

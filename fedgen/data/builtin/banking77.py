@@ -1,7 +1,5 @@
 """Banking77: embeddings of customers' queries, 77 intents."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """CIFAR-10: 60,000 colour images of 32 x 32."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Sequence
 from dataclasses import dataclass

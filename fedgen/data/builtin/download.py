@@ -1,7 +1,5 @@
 """Loads standard image data sets from a local file, the publisher's files or OpenML, in that order."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import warnings

@@ -1,7 +1,5 @@
 """Fashion-MNIST: 70,000 images of clothes of 28 x 28."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

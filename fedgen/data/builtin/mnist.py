@@ -1,7 +1,5 @@
 """MNIST: 70,000 handwritten digits of 28 x 28."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Office-Caltech-10: embeddings of images of ten things in four domains."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """USPS: 9,298 digits of postcodes of 16 x 16."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

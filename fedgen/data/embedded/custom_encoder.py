@@ -1,7 +1,5 @@
 """Calls an encoder on samples, and joins it with the head that was trained on its embeddings."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

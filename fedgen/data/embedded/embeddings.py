@@ -1,7 +1,5 @@
 """Helpers for data sets of embeddings: encoding once, caching by a hash of the inputs, and scaling."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import inspect

@@ -1,8 +1,6 @@
 """A data set of embeddings from a frozen encoder, computed once and cached."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -95,6 +93,9 @@ class Encoded(Source):
 
     def count_clients(self, folder: Path) -> int:
         return int(self.inner().count_clients(folder))
+
+    def client_folders(self, folder: Path) -> Sequence[str]:
+        return tuple(self.inner().client_folders(folder))
 
     def names_owners(self, folder: Path) -> bool:
         return bool(self.inner().names_owners(folder))

@@ -3,8 +3,6 @@
 That GPU may be a worker's. The samples are then sent to it in parts, so its node needs only the encoder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -14,7 +12,6 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
@@ -54,14 +51,14 @@ _CACHE_SUFFIX: ContextVar[str] = ContextVar("cache_suffix", default="")
 @contextmanager
 def encoding_on_worker(call: Callable[[Callable[[], Tensor]], Tensor] | None) -> Iterator[None]:
     """Let a worker compute the embeddings of GPU runs, given a function that calls its argument there."""
-    with set_within(_WORKER, None if call is None else EncoderWorker(call)):
+    with _WORKER.set(None if call is None else EncoderWorker(call)):
         yield
 
 
 @contextmanager
 def encoding_here() -> Iterator[None]:
     """Let this machine compute the embeddings with torch's default kernels, and ignore those of a worker."""
-    with set_within(_CACHE_SUFFIX, " here"), encoding_on_worker(None), with_plain_products():
+    with _CACHE_SUFFIX.set(" here"), encoding_on_worker(None), with_plain_products():
         yield
 
 
@@ -79,7 +76,7 @@ def encode_on_worker(jobs: Iterable[Callable[[], Tensor]]) -> Tensor | None:
 
 
 def _run_job(job: Callable[[], Tensor], label: str) -> Tensor:
-    with set_within(_LABEL, label):
+    with _LABEL.set(label):
         try:
             return job()
         except SettingError as error:  # such as a model that is not in this node's cache
@@ -107,7 +104,7 @@ def encoding_for(device: str, precision: str) -> Iterator[None]:
         device_of(device)
     gpu_label = "cuda tf32" if precision == "tf32" else "cuda"
     try:
-        with set_within(_LABEL, gpu_label if on_gpu else ""):
+        with _LABEL.set(gpu_label if on_gpu else ""):
             yield
     finally:
         if on_gpu and gpus():

@@ -1,7 +1,5 @@
 """A data set of precomputed features from an .npz file, with targets of any kind."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, cast

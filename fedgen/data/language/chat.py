@@ -1,7 +1,5 @@
 """Instruction data: conversations as tokens, with targets for the answers only."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -11,7 +9,6 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import numpy as np
-import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -38,6 +35,7 @@ from fedgen.data.targets import LaterReading
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
 from fedgen.files.progress import say
+from fedgen.lazy_samples import padded_tokens
 from fedgen.registry import register
 
 OF_MODEL = "model"
@@ -252,13 +250,10 @@ def _tensors(
     examples: Sequence[TokenisedConversation], width: int, padding: int, has_source: bool
 ) -> tuple[Tensor, Tensor]:
     """Return x and y, padded on the right."""
-    x = np.full((len(examples), 2, width) if has_source else (len(examples), width), padding, np.int64)
-    y = np.full((len(examples), width), IGNORED, np.int64)
-    for row, (tokens, scored, source, _) in enumerate(examples):
-        if has_source:
-            x[row, 0, : len(source)] = source
-            x[row, 1, : len(tokens)] = y[row, : len(tokens)] = tokens
-        else:
-            x[row, : len(tokens) - 1] = tokens[:-1]
-            y[row, : len(tokens) - 1] = np.where(scored[1:], tokens[1:], IGNORED)
-    return torch.from_numpy(x), torch.from_numpy(y)
+    if has_source:
+        answers = [each.tokens for each in examples]
+        x = padded_tokens([[each.source for each in examples], answers], [padding, padding], width)
+        return x, padded_tokens([answers], [IGNORED], width)
+    labels = [np.where(each.scored[1:], each.tokens[1:], IGNORED) for each in examples]
+    x = padded_tokens([[each.tokens[:-1] for each in examples]], [padding], width)
+    return x, padded_tokens([labels], [IGNORED], width)

@@ -5,8 +5,6 @@ token. The loss covers the answers and what the template writes to end them, unl
 A template gets a fixed date, so that a run has the same samples when it is resumed on another day.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Joins the label columns of `datasets.Dataset`s and Parquet files by the class names of their `ClassLabel`s."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import compress

@@ -6,8 +6,6 @@ message. Texts are normalised to NFC, and cells of a table lose their surroundin
 have several lines.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

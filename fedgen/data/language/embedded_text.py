@@ -1,7 +1,5 @@
 """Labelled sentences from text files, as embeddings of a frozen text encoder."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

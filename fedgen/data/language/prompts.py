@@ -1,9 +1,7 @@
 """Reads prompts for a language model, and compares its generated answers with the references."""
 
-from __future__ import annotations
-
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn
@@ -17,14 +15,10 @@ from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, require_input
 from fedgen.data.language.chat_format import ChatFormat, Decoding, Generate
 from fedgen.data.language.conversations import Columns, Conversation
+from fedgen.data.language.prompt_records import Record, records_of_lines, records_of_values
 from fedgen.data.language.texts import PLAIN, PretrainedTokenizer, padding_mask
 from fedgen.errors import SettingError
 from fedgen.files.record_files import read_records
-from fedgen.files.text import read_text
-from fedgen.files.values import Frame
-
-Record = tuple[str, Mapping[str, Any]]
-"""(where a prompt is from, its columns)."""
 
 
 @dataclass(frozen=True)
@@ -70,26 +64,19 @@ class Prompts(InputReader):
 
     def records(self, data: Any) -> list[Record]:
         """Return the records of a file, or of a text, a list of texts, conversations or records, or a data frame."""
-        if isinstance(data, Path):
-            if require_input(data, self.what, (*IMAGE_SUFFIXES, *ARRAYS)).suffix.lower() not in PLAIN:
-                return [*read_records(data, self.columns.is_header, self.legacy)]
-            lines = enumerate(re.split("\r*\n|\r", read_text(data).content), 1)
-            return [(f"{data}, line {number}", {"prompt": line}) for number, line in lines if line.strip()]
-        if isinstance(data, Frame):
-            data = {name: [*data[name]] for name in data.columns}
-        if isinstance(data, Mapping) and not _is_record(data):
-            if len({*map(len, data.values())}) > 1:
-                raise SettingError("the columns have different lengths; give each of them one value per prompt")
-            data = [dict(zip(data, values, strict=True)) for values in zip(*data.values(), strict=True)]
-        if isinstance(data, str | Mapping) or _is_conversation(data):
-            data = [data]
-        rows = [each if isinstance(each, Mapping) else {"prompt": each} for each in data]
-        return [(f"prompt {number}", row) for number, row in enumerate(rows, 1)]
+        if not isinstance(data, Path):
+            return records_of_values(data)
+        require_input(data, self.what, (*IMAGE_SUFFIXES, *ARRAYS))
+        if data.suffix.lower() in PLAIN:
+            return records_of_lines(data)
+        return list(read_records(data, self.columns.is_header, self.legacy))
 
     def tokens(self, form: ChatFormat, conversation: Conversation) -> list[int]:
+        """Return the tokens that the model continues: the prompt in the chat template, or its bare last message."""
         if self.is_chat:
             return form.prompt_tokens(conversation)
-        return list(form.tokenizer.backend(conversation.prompt[-1]["content"], verbose=False)["input_ids"])
+        last_message = conversation.prompt[-1]["content"]
+        return list(form.tokenizer.backend(last_message, verbose=False)["input_ids"])
 
     def exact_match(self, generate: Generate, x: Tensor, y: Tensor) -> Tensor:
         """Return float64[s]: 1 where the generated answer equals the last answer of a sample x[s, ...], y[s, t].
@@ -97,7 +84,8 @@ class Prompts(InputReader):
         An answer with unknown tokens is never matched, because the model cannot write it.
         """
         form = self.chat_format()
-        prompts, answers = zip(*_last_answers(x.cpu(), y.cpu(), form), strict=True)
+        samples = zip(x.cpu(), y.cpu(), strict=True)
+        prompts, answers = zip(*(_split_sample(inputs, targets, form) for inputs, targets in samples), strict=True)
         limit = self.max_new_tokens
         if self.answer_pattern is None:  # a text that is much longer than its reference cannot equal it
             limit = min(limit, 2 * max(map(len, answers)) + 8)
@@ -108,32 +96,41 @@ class Prompts(InputReader):
         return torch.tensor(is_equal, dtype=torch.float64, device=y.device)
 
     def _extract_answer(self, text: str) -> str | None:
-        """Return the part of an answer that counts, or None if the pattern does not occur."""
+        """Return the part of an answer that counts, or None if `answer_pattern` does not occur.
+
+        That is the pattern's last match, as a model may reason before it answers: the first group, or else all of it.
+        """
         if self.answer_pattern is None:
             return text
-        matches = [*re.finditer(self.answer_pattern, text)]
-        return (matches[-1][bool(matches[-1].re.groups)] or "").strip() if matches else None
+        matches = list(re.finditer(self.answer_pattern, text))
+        if not matches:
+            return None
+        last = matches[-1]
+        answer = last.group(1) if last.re.groups else last.group()
+        return (answer or "").strip()  # an optional group may have matched nothing
 
 
 def _refuse_arrays() -> NoReturn:
     raise SettingError("prompts have no fixed shape; `fedgen predict` generates text for them")
 
 
-def _is_conversation(data: Any) -> bool:
-    return isinstance(data, Sequence) and any(isinstance(each, Mapping) and "role" in each for each in data)
+def _split_sample(inputs: Tensor, targets: Tensor, form: ChatFormat) -> tuple[list[int], list[int]]:
+    """Return the tokens of a sample's prompt and of its last answer. `targets`[t] is IGNORED outside the answers.
 
+    An encoder-decoder model has inputs[2, t]: the prompt, and the answer. A decoder has inputs[t], the whole
+    conversation, and each target is the token that follows its input.
+    """
+    is_scored = targets != IGNORED
+    if inputs.dim() == 2:
+        prompt = inputs[0]
+        is_padding = padding_mask(prompt.unsqueeze(0), form.tokenizer.padding).squeeze(0)
+        return prompt[~is_padding].tolist(), targets[is_scored].tolist()
 
-def _is_record(data: Mapping[str, Any]) -> bool:
-    """Return whether a mapping is one record rather than {column: values}."""
-    return any(isinstance(value, str) or _is_conversation(value) for value in data.values())
+    # The last answer is the last unbroken run of scored targets.
+    first = last = int(is_scored.nonzero().max())
+    while first > 0 and is_scored[first - 1]:
+        first -= 1
 
-
-def _last_answers(x: Tensor, y: Tensor, form: ChatFormat) -> Iterator[tuple[list[int], list[int]]]:
-    """Yield the tokens of the prompt and of the last answer of each sample."""
-    for inputs, targets in zip(x, y, strict=True):
-        scored = (targets != IGNORED).nonzero().flatten().tolist()
-        if inputs.dim() == 2:
-            yield inputs[0][~padding_mask(inputs[:1], form.tokenizer.padding)[0]].tolist(), targets[scored].tolist()
-            continue
-        start = next(place for place in reversed(scored) if not place or targets[place - 1] == IGNORED)
-        yield form.split_last_answer([*inputs[: scored[-1] + 1].tolist(), int(targets[scored[-1]])], start + 1)
+    # The targets are one token ahead of the inputs, so only they have the conversation's final token.
+    conversation = [*inputs[: last + 1].tolist(), int(targets[last])]
+    return form.split_last_answer(conversation, start=first + 1)

@@ -1,7 +1,5 @@
 """Reads columns of text from the files of the data sets `text`, `tokenised` and `corpus`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The settings `train` and `test` of the data sets of texts: reads their files, and divides their samples."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -90,7 +88,7 @@ class TextFiles:
     column: str
     encoding: str | None
 
-    def decoding(self) -> AbstractContextManager[None]:
+    def decoding(self) -> AbstractContextManager[object]:
         """Return the context in which these files are read, also by a tokenizer that learns from them."""
         return encoded_as(self.encoding, [*self.train.paths, *self.test.paths])
 

@@ -1,14 +1,11 @@
 """Sentence pairs as tokens, for tasks such as entailment and paraphrase detection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from fedgen.contracts.intake import RawSamples
@@ -18,6 +15,7 @@ from fedgen.data.language.texts import PretrainedTokenizer, Tokenizer, Tokens
 from fedgen.errors import SettingError
 from fedgen.files.table import place_of, placed_columns
 from fedgen.files.values import Frame
+from fedgen.lazy_samples import padded_tokens
 
 
 def encode_pairs(
@@ -28,12 +26,10 @@ def encode_pairs(
         raise SettingError("data.dataset.text_pair needs the tokenizer of a Hugging Face model; name one in model.name")
     whole = tokenizer.backend([*first], [*second], verbose=False)["input_ids"]
     encoded = tokenizer.backend([*first], [*second], truncation="longest_first", max_length=length)
-    x = torch.zeros(len(whole), 2, length, dtype=torch.int64)
-    x[:, 0] = tokenizer.padding
-    for place, name in enumerate(("input_ids", "token_type_ids")):
-        for row, values in enumerate(encoded.get(name, ())):
-            x[row, place, : len(values)] = torch.tensor(values[:length])
-    return x, whole
+    channels = [
+        [row[:length] for row in encoded.get(name, [()] * len(whole))] for name in ("input_ids", "token_type_ids")
+    ]
+    return padded_tokens(channels, [tokenizer.padding, 0], length), whole
 
 
 @dataclass(frozen=True)

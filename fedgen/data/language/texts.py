@@ -1,7 +1,5 @@
 """Texts: data sets of labelled ones, tokenizers, and how new texts are read."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -39,6 +37,7 @@ from fedgen.files.table import (
 )
 from fedgen.files.text import read_text
 from fedgen.files.values import Frame
+from fedgen.lazy_samples import padded_tokens
 from fedgen.settings.label_column import ONE_COLUMN
 
 
@@ -94,11 +93,8 @@ def pad_tokens(rows: Sequence[Sequence[int]], length: int, padding: int = 0) -> 
     tensor([[5, 6, 0, 0],
             [5, 6, 7, 9]])
     """
-    tokens = torch.full((len(rows), length), padding)
-    for place, row in enumerate(rows):
-        fitting = row if len(row) <= length else [*row[: length - 1], row[-1]]
-        tokens[place, : len(fitting)] = torch.tensor(fitting)
-    return tokens
+    fitting = [row if len(row) <= length else [*row[: length - 1], row[-1]] for row in rows]
+    return padded_tokens([fitting], [padding], length)
 
 
 def padding_mask(tokens: Tensor, padding: int) -> Tensor:

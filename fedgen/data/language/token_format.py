@@ -1,7 +1,5 @@
 """Infers the form of a data set's token sequences."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from torch import Tensor

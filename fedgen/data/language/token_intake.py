@@ -1,7 +1,5 @@
 """Reads new samples for a classifier or tagger that was trained on tokens which the user has made."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,7 +14,14 @@ from fedgen.custom.device_transfer import to_host
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, as_array, complete_samples, row_numbers, samples_in
 from fedgen.data.language.texts import PretrainedTokenizer, TextInputReader
-from fedgen.data.language.token_rows import IDS, TYPES, count_trailing, pad_texts, unpadded_row, with_types
+from fedgen.data.language.token_rows import (
+    IDS,
+    TYPES,
+    count_trailing,
+    marked_texts,
+    padded_texts,
+    unpadded_row,
+)
 from fedgen.errors import SettingError
 
 
@@ -92,8 +97,9 @@ class TokenInputReader(TextInputReader):
             unpadded_row(record, f"record {number}", self.padding, self.padding_ends_texts)
             for number, record in enumerate(records, 1)
         ]
-        x = pad_texts([row.ids for row in rows], max(width, *(len(row.ids) for row in rows)), self.padding)
-        return with_types(x, rows) if self.has_types and TYPES in records[0] else x
+        texts = marked_texts([row.ids for row in rows], self.padding)
+        typed = rows if self.has_types and TYPES in records[0] else ()
+        return padded_texts(texts, max(width, *map(len, texts)), self.padding, typed).numpy()
 
     def texts_in(self, x: Array) -> list[Array]:
         """Return the tokens of each sample of x[s, ...], without the padding."""

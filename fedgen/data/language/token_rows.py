@@ -1,15 +1,15 @@
 """Takes the padding out of a tokenizer's records, and pads their tokens on the right, as fedgen's models expect."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE
 from fedgen.errors import SettingError
+from fedgen.lazy_samples import padded_tokens
 
 IDS, MASK, TYPES = "input_ids", "attention_mask", "token_type_ids"
 
@@ -69,24 +69,17 @@ def unpadded_row(record: Mapping[str, Any], where: str, padding: int | None, pad
     return TokenRow(ids[is_text], types, is_text)
 
 
-def pad_rows(rows: Sequence[Array], width: int, padding: int) -> Array:
-    padded = np.full((len(rows), width), padding, np.int64)
-    for place, row in enumerate(rows):
-        padded[place, : len(row)] = row
-    return padded
+def marked_texts(texts: Sequence[Array], padding: int) -> list[Array]:
+    """Keep a text's own last token apart from the padding that will follow it, as `TextForm` describes.
 
-
-def pad_texts(texts: Sequence[Array], width: int, padding: int) -> Array:
-    """Pad like `pad_rows`, but keep a text's own last token apart from the padding, as `TextForm` describes.
-
-    >>> pad_texts([np.array([5, 6]), np.array([5, 0])], 3, 0).tolist()
-    [[5, 6, 0], [5, -1, 0]]
+    >>> [text.tolist() for text in marked_texts([np.array([5, 6]), np.array([5, 0])], 0)]
+    [[5, 6], [5, -1]]
     """
-    marked = [np.append(text[:-1], ~padding) if len(text) and text[-1] == padding else text for text in texts]
-    return pad_rows(marked, width, padding)
+    return [np.append(text[:-1], ~padding) if len(text) and text[-1] == padding else text for text in texts]
 
 
-def with_types(x: Array, rows: Sequence[TokenRow]) -> Array:
-    """Return int64[s, 2, t], with the token types below the tokens x[s, t]."""
-    types = [np.zeros(0, np.int64) if row.types is None else row.types for row in rows]
-    return np.stack([x, pad_rows(types, x.shape[1], 0)], axis=1)
+def padded_texts(texts: Sequence[Array], width: int, padding: int, typed: Sequence[TokenRow] = ()) -> Tensor:
+    """Return int64[s, t], or int64[s, 2, t] with the token types of the rows `typed` below the tokens."""
+    if not typed:
+        return padded_tokens([texts], [padding], width)
+    return padded_tokens([texts, [() if row.types is None else row.types for row in typed]], [padding, 0], width)

@@ -1,7 +1,5 @@
 """Custom token sequences from an .npz file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

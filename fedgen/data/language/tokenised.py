@@ -1,7 +1,5 @@
 """Tokenised text data sets, for sentence classification and for next-token prediction."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The class names that data sets declare. Like torchvision's ImageFolder, each numbers the classes that it has."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Samples of any form, for `training.compute_loss`. They stay in the user's data sets until a batch needs them."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os
@@ -18,7 +16,7 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import Subset
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import Topic
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.device_transfer import to_host
@@ -245,11 +243,7 @@ def custom_dataset(
         is_test = splits.draw_test(name, y.numpy(), owner)
         x, y, test_x, places = x[~is_test], y[~is_test], x[is_test], Places(np.flatnonzero(~is_test), count)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
-    remark = Topic.NOT_REPEATABLE.warning(
-        f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
-        "repeatable; use the global generator of torch, NumPy or Python"
-    )
-    remarks = (*splits.remarks, *[remark] * (not samples.is_repeatable))
+    remarks = splits.remarks if samples.is_repeatable else (*splits.remarks, unrepeatable_warning(name))
     if unlabelled:
         remarks += (Topic.CLASSES.warning(unlabelled),)
     return Dataset(
@@ -291,3 +285,10 @@ def _labels(samples: CustomSamples, count: int, label: Callable[[Any], object]) 
     if labels.dtype.kind == "f" and (labels % 1).any():
         return (), torch.from_numpy(labels.astype(np.float32))
     return name_indices(labels)
+
+
+def unrepeatable_warning(name: str) -> WarningNote:
+    return Topic.NOT_REPEATABLE.warning(
+        f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
+        "repeatable; use the global generator of torch, NumPy or Python"
+    )

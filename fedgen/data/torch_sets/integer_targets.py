@@ -5,8 +5,6 @@ Output k stands for the label k if the labels fit the outputs, even with gaps. A
 Built-in partitions take an ignored label for one more class, and `label_flip` leaves it as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

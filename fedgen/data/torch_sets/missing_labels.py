@@ -1,7 +1,5 @@
 """Finds and leaves out the samples of Hugging Face data sets whose `ClassLabel` is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

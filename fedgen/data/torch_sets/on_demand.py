@@ -4,8 +4,6 @@ Every sample is read once before the run, for its target. Validation and test sa
 evaluation. Without random transforms, up to 1 GiB of vectors, bytes or small samples stays in memory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import nullcontext

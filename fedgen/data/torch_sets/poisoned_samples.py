@@ -1,7 +1,5 @@
 """Poisons custom samples when they are read. The number ~n, which is negative, stands for sample n after the attack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds out whether a user's data set changes when it is read, or holds GPU tensors, so that no copy can replace it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

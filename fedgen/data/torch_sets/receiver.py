@@ -1,7 +1,5 @@
 """What the reader of a user's data set asks about the user's module and loss, which receive its samples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol

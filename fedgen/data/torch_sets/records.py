@@ -1,7 +1,5 @@
 """Splits one record of a PyTorch or Hugging Face data set into sample, target and owner."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

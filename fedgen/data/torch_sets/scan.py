@@ -1,7 +1,5 @@
 """The one pass over a data set that checks every sample, and keeps the samples in memory if they fit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

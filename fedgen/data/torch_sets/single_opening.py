@@ -3,8 +3,6 @@
 A fork first releases the data sets that it has inherited. Within one process, a second call shares those of the first.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

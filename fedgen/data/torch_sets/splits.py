@@ -1,7 +1,5 @@
 """Recognises the training, validation and test sets in what a user's function returns, and their clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -17,6 +15,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.data.holdout import draw_test_mask
+from fedgen.data.torch_sets.random_masks import check_masks_of_stream
 from fedgen.data.torch_sets.records import TARGETS
 from fedgen.errors import SettingError
 from fedgen.files.iterables import read_stream
@@ -118,7 +117,7 @@ def with_clients_of_lists(data: Any) -> Any:
     return {"train": by_client(data)} if isinstance(data, list) and _are_lists_of_samples(data) else data
 
 
-def splits_by_position(name: str, data: Any) -> Splits:
+def splits_by_position(data: Any) -> Splits:
     """Read the splits as stored runs with a reading below 4 did, which took any two values for (train, test)."""
     if isinstance(data, Mapping):
         parts = [data[part] for part in ("train", "test") if part in data] or [*data.values()]
@@ -166,6 +165,9 @@ def with_indexed_sets(name: str, splits: Splits) -> Splits:
         for role, split in roles.items():
             sets = tuple(each if is_indexed(each) else all_samples(name, each) for each in split.sets)
             roles[role] = replace(split, sets=sets)
+        for given, samples in zip(splits.train.sets, roles["train"].sets, strict=True):
+            if not is_indexed(given):
+                check_masks_of_stream(name, given, samples)
         remark = (
             f"data.dataset {name!r} is read once and kept in memory, as it cannot be indexed; any random transforms "
             "are drawn once per sample, unless you give it __getitem__ and __len__"

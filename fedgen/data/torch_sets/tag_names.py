@@ -1,7 +1,5 @@
 """Finds the names that the `ClassLabel`s of Hugging Face data sets give to the tags of tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,14 +1,12 @@
 """The names of classes whose labels a data set changes with a `target_transform`, as those of torchvision can."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch.utils.data import ConcatDataset, Subset
 
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.data.torch_sets.class_lists import parts_of
 from fedgen.data.torch_sets.splits import Splits
 from fedgen.machine.random_generator import own_global_generators
 
@@ -54,10 +52,10 @@ def _distinct_sources(splits: Splits) -> list[Any]:
 
 def _find_sources(data: Any) -> Iterator[Any]:
     """Yield the data sets within any Subset or ConcatDataset that declares no classes itself."""
-    if hasattr(data, "classes") or not isinstance(data, Subset | ConcatDataset):
+    parts = parts_of(data)
+    if not parts:
         yield data
-        return
-    for part in [data.dataset] if isinstance(data, Subset) else data.datasets:
+    for part in parts:
         yield from _find_sources(part)
 
 

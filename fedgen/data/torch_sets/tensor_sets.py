@@ -1,7 +1,5 @@
 """Copies the samples of a `TensorDataset` at once, which is much cheaper than reading and stacking each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

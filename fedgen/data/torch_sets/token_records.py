@@ -9,8 +9,6 @@ They become the samples that the data sets `tokenised` and `chat` make, padded o
     answers                prompt and answer [2, t]                the answer
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -18,12 +16,15 @@ from itertools import chain, compress
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
+from fedgen.basics.new_data import reads_new_data
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE
+from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE, own_loss_recipe
 from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.contracts.text_model import TextForm, TextModel, TextTask
 from fedgen.custom.analysis.data_generators import RandomStates
@@ -38,10 +39,9 @@ from fedgen.data.language.token_rows import (
     count_trailing,
     integers_in,
     is_token_record,
-    pad_rows,
-    pad_texts,
+    marked_texts,
+    padded_texts,
     unpadded_row,
-    with_types,
 )
 from fedgen.data.torch_sets.missing_labels import select_samples
 from fedgen.data.torch_sets.receiver import RecordUse
@@ -49,6 +49,7 @@ from fedgen.data.torch_sets.records import TARGETS, target_of
 from fedgen.data.torch_sets.splits import Split, Splits, all_samples, read_examples, with_indexed_sets
 from fedgen.data.torch_sets.tag_names import declared_tags
 from fedgen.errors import SettingError
+from fedgen.lazy_samples import padded_tokens, subset
 
 SELECTIONS = ("completion_mask", "assistant_masks")
 """Columns that are 1 for the tokens that are scored, as TRL and chat templates make them."""
@@ -58,14 +59,16 @@ ANSWER_MASK = "decoder_attention_mask"
 EXAMPLES = 200
 """The number of records from which the meaning of their labels is recognised."""
 
+COLLATORS = "DataCollatorWithPadding(tokenizer), or DataCollatorForTokenClassification for a label per token"
+
 RECIPE = f'{COMPUTE_LOSS_ADVICE}, as "Other tasks" in docs/howto/pretrained.md shows'
 
 
 class ConvertedPool(NamedTuple):
-    """The samples x[s, ...], their targets, and their owners, which may be None."""
+    """The samples x[s, ...], their targets, which are y[s, t] for tokens, and their owners, which may be None."""
 
-    x: Array
-    y: list[Array]
+    x: Tensor
+    y: Tensor | list[Array]
     owners: list[object]
 
 
@@ -143,6 +146,11 @@ def convert_records(
     converter = _Converter(name, records, places, model, use)
     remarks = converter.check_columns()
     x, y = converter.samples()
+    if reads_new_data() and _are_redrawn(splits.train):
+        raise SettingError(
+            f"data.dataset {name!r} gives other tokens or labels each time that a record is read, as with random "
+            f"masks, and fedgen would draw them only once; to draw them in each step, {own_loss_recipe(COLLATORS)}"
+        )
     if generators.state() != before:
         remarks += (f"data.dataset {name!r} is read only once, so its random transforms are drawn once per sample",)
 
@@ -157,13 +165,27 @@ def convert_records(
     is_kept = np.array([has_scores or (labels != IGNORED).any() for labels in y])
     is_test = np.arange(len(y)) >= len(y) - splits.test.size
     owners = [record.get("client") for record in records]
-    pools = [
-        ConvertedPool(x[chosen], [*compress(y, chosen)], [*compress(owners, chosen)])
-        for chosen in (is_kept & ~is_test, is_kept & is_test)[: 2 if splits.test.sets else 1]
-    ]
+    pools = []
+    for chosen in (is_kept & ~is_test, is_kept & is_test)[: 2 if splits.test.sets else 1]:
+        targets = [*compress(y, chosen)]
+        padded = targets if converter.task == "texts" else padded_tokens([targets], [IGNORED], x.shape[-1])
+        pools.append(ConvertedPool(subset(x, torch.from_numpy(chosen)), padded, [*compress(owners, chosen)]))
     if not is_kept.all():
         splits = _with_records(name, splits, is_kept)
     return ConvertedRecords(splits, pools, model, converter.task, tags, converter.ignored_label)
+
+
+def _are_redrawn(split: Split) -> bool:
+    """Return whether a second reading of some records gives other tokens or labels."""
+
+    def read(data: Any) -> list[str]:
+        places = np.linspace(0, len(data) - 1, min(EXAMPLES, len(data)), dtype=int).tolist()
+        records = [to_host(data[place]) for place in places]
+        return [str(np.asarray(each.get(key)).tolist()) for each in records for key in (IDS, MASK, label_column(each))]
+
+    computed = [data for data in split.sets if not isinstance(data, list | tuple)]
+    with RandomStates(computed).borrow():
+        return any(read(data) != read(data) for data in computed)
 
 
 def _learns_declared_classes(examples: Sequence[Any], model: TextModel, use: RecordUse) -> bool:
@@ -260,28 +282,26 @@ class _Converter:
             )
         return note_unused(f"data.dataset {self.name!r}", "columns", unused)
 
-    def samples(self) -> tuple[Array, list[Array]]:
-        """Return x[s, ...] and the targets of each record."""
+    def samples(self) -> tuple[Tensor, list[Array]]:
+        """Return x[s, ...] and the targets of each record, without padding."""
         texts, padding = [row.ids for row in self.rows], self.model.padding
         if self.task != "next_tokens" and not all(map(len, texts)):
             raise SettingError(f"{self.places[[*map(len, texts)].index(0)]} has only padding; leave it out")
         if self.task == "answers":
             answers = self._answers()
             width = max(map(len, (*texts, *answers)))
-            y = pad_rows(answers, width, IGNORED)
-            return np.stack([pad_texts(texts, width, padding), np.where(y == IGNORED, padding, y)], axis=1), [*y]
+            inputs = [np.where(answer == IGNORED, padding, answer) for answer in answers]
+            return padded_tokens([marked_texts(texts, padding), inputs], [padding, padding], width), answers
         if self.task == "next_tokens":
             texts, labels = self._next_tokens(texts)
-            width = max(1, *map(len, texts))
-            return pad_rows(texts, width, padding), [*pad_rows(labels, width, IGNORED)]
+            return padded_texts(texts, max(1, *map(len, texts)), padding), labels
 
         # A causal classifier reads its last token other than padding, so what follows that one makes no difference.
-        width = max(map(len, texts))
-        x = (pad_rows if self.task == "texts" and self.model.is_causal else pad_texts)(texts, width, padding)
-        x = with_types(x, self.rows) if self.has_types else x
+        texts = texts if self.task == "texts" and self.model.is_causal else marked_texts(texts, padding)
+        x = padded_texts(texts, max(map(len, texts)), padding, self.rows if self.has_types else ())
         if self.task == "texts":
             return x, [self._target(record, place) for record, place in zip(self.records, self.places, strict=True)]
-        return x, [*pad_rows([*map(_select, self._labels, self._selections(), strict=False)], width, IGNORED)]
+        return x, [*map(_select, self._labels, self._selections(), strict=False)]
 
     def _target(self, record: Mapping[str, Any], place: str) -> Array:
         if record.get(str(self.column)) is None:

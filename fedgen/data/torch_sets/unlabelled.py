@@ -1,7 +1,5 @@
 """Gives the samples of a data set without labels the class 0, for methods that train a generator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Labelled images from a data set of the Hugging Face Hub."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

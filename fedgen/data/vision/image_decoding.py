@@ -1,7 +1,5 @@
 """Reads images of any format as they are displayed, upright and in their colours, for training and prediction."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -89,7 +87,7 @@ def _in_srgb(image: Image, profile: bytes) -> Image:
             return image
         mode = image if image.mode in ("L", "RGB", "CMYK") else image.convert("RGB")
         converted = ImageCms.profileToProfile(mode, source, ImageCms.createProfile("sRGB"), outputMode="RGB")
-    except ImageCms.PyCMSError, OSError:
+    except (ImageCms.PyCMSError, OSError):  # fmt: skip  # exports run this on Pythons that need the parentheses
         return image
     return image if converted is None else converted
 

@@ -1,7 +1,5 @@
 """Image files as samples: kept in memory as bytes, or read again when a batch needs them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

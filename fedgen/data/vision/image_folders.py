@@ -1,7 +1,5 @@
 """Lists the files of an image folder with their classes, domains and splits."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -58,10 +56,15 @@ def remarks_on_images(path: Path, listing: Listing) -> tuple[str, ...]:
     remedy = "data.validation holds out a fraction of the training images instead" if has_validation else ""
     remarks = note_unused(path.name, "files and folders", [entry.relative_to(path) for entry in unused], remedy)
     domains = sorted({image.domain for image in listing[0]}) if len(listing) == 1 else []
-    if names := [name for name in domains if any(map(split_of, [name, *re.split("[-_ ]", name)]))]:
+    if names := [*filter(names_split, domains)]:
         mixed = "is taken for a domain, and its images are divided at random; splits need both `train` and `test`"
         return (*remarks, Topic.SPLIT.warning(f"{path.name}: the folder {names[0]!r} {mixed}"))
     return remarks
+
+
+def names_split(name: str) -> bool:
+    """Return whether a folder's name, or a word in it, is that of a split."""
+    return any(map(split_of, [name, *re.split("[-_ ]", name)]))
 
 
 def _splits(folders: Sequence[Path]) -> list[list[Path]]:

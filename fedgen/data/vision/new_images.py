@@ -1,7 +1,5 @@
 """Converts image files and Pillow images to the input of a trained model. Exported folders get a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@ Some data sets say who each sample belongs to. These *owners* can then be the cl
 is a *site* with its own process, which has only its own samples.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

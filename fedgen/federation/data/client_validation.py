@@ -4,8 +4,6 @@ A client's part should resemble its training data. So the samples are put into *
 with a third of a group's training samples also gets a third of its validation samples.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Prepares a data attack on the samples of `training.compute_loss`, and finds the held-out ones that it changes."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ The test set and the validation set are the *whole* sets. Each can have *variant
 samples with a backdoor's trigger, which measure the attack's success. A *measure* is the loss or a metric.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -44,7 +42,7 @@ class Evaluation:
     is_triggered: bool = False
 
     def on(self, device: torch.device) -> Evaluation:
-        return replace(self, x=on_device(self.x, device), y=self.y.to(device))
+        return replace(self, x=on_device(self.x, device), y=on_device(self.y, device))
 
     def by_domain(self, domain: Tensor, names: Sequence[str]) -> list[Evaluation]:
         """Split the set by domain, with metrics such as "webcam_accuracy"."""
@@ -87,9 +85,9 @@ def build_evaluations(
     test = mix_classes(torch.arange(len(dataset.test_y))) if shuffles else slice(None)
     validation = mix_classes(validation) if shuffles else validation
     test_x = subset(dataset.test_x, test) if shuffles else dataset.test_x
-    whole_sets = [Evaluation("test", test_x, dataset.test_y[test])]
+    whole_sets = [Evaluation("test", test_x, subset(dataset.test_y, test))]
     if len(validation):
-        whole_sets.append(Evaluation("validation", subset(dataset.x, validation), dataset.y[validation]))
+        whole_sets.append(Evaluation("validation", subset(dataset.x, validation), subset(dataset.y, validation)))
     variants = []
     if "accuracy" in measures and dataset.domain is not None and dataset.test_domain is not None:
         domain_of_samples = {"test": dataset.test_domain[test], "validation": dataset.domain[validation]}

@@ -7,8 +7,6 @@ samples of a rule such as FLTrust (`split_off_root`), and then those with which 
 Each client holds out a share of its *shard*, its own samples, as its local test set (`hold_out_local`).
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

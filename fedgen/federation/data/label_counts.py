@@ -1,7 +1,5 @@
 """Counts the labels of each client, for the report on how the data is distributed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -5,8 +5,6 @@ A reader numbers the classes that have samples. That suits a model which fedgen 
 own numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

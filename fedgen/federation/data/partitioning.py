@@ -6,9 +6,6 @@ Some readers sort their samples. A partition that identifies samples by their nu
 file instead, and its result is translated back. All others get the sorted samples, which every source gives alike.
 """
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable, Container
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +16,7 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.annotations import signature_of
 from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
@@ -28,8 +26,8 @@ from fedgen.data.sample_order import SORTED, recorded_order
 from fedgen.data.targets import given_values
 from fedgen.errors import ClientCountError, SettingError
 from fedgen.federation.target_checks import check_target_types, partitions_by_column, partitions_by_rank, target_types
-from fedgen.files.folders import data_folder
-from fedgen.settings.experiment import Experiment
+from fedgen.lazy_samples import is_ragged
+from fedgen.settings.experiment import Experiment, data_folder_of
 from fedgen.settings.label_kinds import advise_on_kind
 from fedgen.streams import Streams
 
@@ -53,7 +51,7 @@ def check_partition(experiment: Experiment, dataset: Dataset) -> None:
 def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
     """Return who each training sample belongs to, such as its writer or hospital, if the partition knows that."""
     partition = _build_partition(experiment)
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
     order = counted_file_order(experiment, dataset)
     if order is None:
         return partition.owned(dataset, folder)
@@ -64,13 +62,13 @@ def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
 def order_of_lists(experiment: Experiment) -> str:
     """Return the order of the samples that a run has recorded with the partition's lists, or ""."""
     partition = _build_partition(experiment)
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
     return partition.recorded_order(folder) if isinstance(partition, ListedSamples) else ""
 
 
 def counted_file_order(experiment: Experiment, dataset: Dataset) -> FileOrder | None:
     """Return the order of the data's file, if the reader has changed it and the partition counts samples in it."""
-    if dataset.file_order is None or "numbers" not in inspect.signature(_build_partition(experiment).split).parameters:
+    if dataset.file_order is None or "numbers" not in signature_of(_build_partition(experiment).split).parameters:
         return None
     recorded = order_of_lists(experiment)
     counts_sorted_samples = recorded == SORTED if recorded else experiment.data.legacy_order
@@ -117,10 +115,10 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
     # Beyond labels, clients and a generator, a partition gets only the arguments that its `split` names.
     partition = _build_partition(experiment)
     generator = np.random.default_rng(streams.seed_for("partition"))
-    arguments = inspect.signature(partition.split).parameters
+    arguments = signature_of(partition.split).parameters
     if "x" in arguments and dataset.kind == "custom":
         raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
-    offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
+    offered = _split_arguments(dataset, training, data_folder_of(experiment), arguments)
 
     try:
         labels = _partition_labels(experiment, partition, dataset)[training].numpy()
@@ -153,6 +151,8 @@ def _partition_labels(experiment: Experiment, partition: Partition, dataset: Dat
     if partitions_by_rank(experiment, dataset.targets):  # 3, 7, 9 become 0, 1, 2
         ranks: Tensor = dataset.y.flatten().unique(return_inverse=True)[1]
         return ranks
+    if is_ragged(dataset.y) and not names_custom_code(experiment.data.partition.name):  # which reads no tokens
+        return torch.zeros(len(dataset.y), dtype=torch.int64)
     return dataset.y if dataset.given_labels is None else given_values(dataset.given_labels, dataset.y)
 
 

@@ -4,8 +4,6 @@ A `Source` is the reader of one data set. If the model or the encoder is the use
 `InputTrial`, which may run that module to decide how samples and labels are converted for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
@@ -32,18 +30,24 @@ from fedgen.federation.data.token_heads import with_token_head
 from fedgen.federation.measures import find_ignored_token, find_measure
 from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
-from fedgen.files.folders import data_folder
+from fedgen.files.folders import file_names, find_namesakes
 from fedgen.files.iterables import limiting_streams
 from fedgen.files.reading_day import reading_on
 from fedgen.lazy_samples import is_random
 from fedgen.settings.choice import may_be_transformers
-from fedgen.settings.experiment import Experiment, reading_day_for
+from fedgen.settings.experiment import Experiment, data_folder_of, reading_day_for
 from fedgen.settings.label_kinds import WITH_KIND, advise_on_kind
 
 
 def read_dataset(experiment: Experiment) -> Dataset:
     """Read the data set of an experiment, without standardising it."""
     return read_with_trial(experiment, create_input_trial(experiment))
+
+
+def find_hidden_files(experiment: Experiment) -> dict[str, list[Path]]:
+    """Return {name: the path that is read, and another} for files both in the data directory and the user's folders."""
+    names = dict.fromkeys(file_names(experiment.model_dump(include={"data", "virtual_time"})))
+    return {name: paths for name in names if (paths := find_namesakes(data_folder_of(experiment), name))}
 
 
 def build_source(experiment: Experiment) -> Source:
@@ -85,7 +89,7 @@ def read_for(experiment: Experiment, input_trial: InputTrial | None, record_use:
     """Read the data set. Without `record_use`, tokens and their targets are read as for a custom module."""
     source = build_source(experiment)
     name = experiment.data.dataset.name
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
     label = load_function("data.label", experiment.data.label, "sample")  # it is called as label(sample)
     try:
         with (

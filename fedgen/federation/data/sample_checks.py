@@ -1,7 +1,5 @@
 """Refuses samples that cannot give a sound result: unseen test categories, and clients too small for a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -1,8 +1,7 @@
-"""The constants of the default scaling: of a declared range, or else of the samples, unless the run is private."""
-
-from __future__ import annotations
+"""The constants of the default scaling: of declared ranges, or of the samples, unless the run is private."""
 
 from math import sqrt
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -11,6 +10,7 @@ from fedgen import registry
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts import Method
 from fedgen.contracts.dataset import FAR, Dataset
+from fedgen.federation.data.robust_unit import robust_scaling
 from fedgen.federation.trials.own_scaling import scales_inputs_itself
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.label_kinds import has_threshold, is_squared_loss
@@ -51,13 +51,28 @@ def _numeric_features(dataset: Dataset) -> list[int]:
 
 def target_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None:
     """Return the statistics [outputs] of the targets, unless the run may read none."""
-    if declared := _declared_range(dataset):
-        low, high = declared  # as if uniform, like the features
-        return Scaling(torch.tensor([(low + high) / 2]), torch.tensor([(high - low) / sqrt(12) or 1.0]))
-    if is_private(experiment):
-        return None
+    declared = declared_target_constants(dataset)
+    if is_private(experiment) or (declared and not _measures_targets(experiment, dataset)):
+        return declared
+    y = flat_targets(dataset)
+    if not has_threshold(experiment.model.loss_name):
+        return Scaling.of(y)
     # A threshold is there for outliers, which must not set the size of the steps either.
-    return (Scaling.of_quartiles if has_threshold(experiment.model.loss_name) else Scaling.of)(flat_targets(dataset))
+    return robust_scaling(dataset.x, y) if experiment.data.scaling_reading else Scaling.of_quartiles(y)
+
+
+def declared_target_constants(dataset: Dataset) -> Scaling | None:
+    """Return the statistics of targets that are uniform over their declared range, as the features are taken to be."""
+    if (declared := _declared_range(dataset)) is None:
+        return None
+    low, high = declared
+    return Scaling(torch.tensor([(low + high) / 2]), torch.tensor([(high - low) / sqrt(12) or 1.0]))
+
+
+def _measures_targets(experiment: Experiment, dataset: Dataset) -> bool:
+    """Return whether a declared range is only a limit, which may be far wider than the spread of the targets."""
+    column = declared_target(dataset)
+    return column is not None and not column.usual and experiment.data.measure_targets
 
 
 def is_far_off(experiment: Experiment, earlier: Scaling, dataset: Dataset) -> bool:
@@ -65,19 +80,26 @@ def is_far_off(experiment: Experiment, earlier: Scaling, dataset: Dataset) -> bo
     if is_private(experiment):
         declared = _declared_range(dataset)
         return declared is not None and not declared[0] <= float(earlier.mean) <= declared[1]
+    y = flat_targets(dataset)
+    if _measures_targets(experiment, dataset) and (earlier.scaled(y).abs() <= LARGE).all():
+        return False  # the earlier constants may be those of the range
 
     def differs(now: Scaling) -> bool:
         spread = torch.maximum(now.deviation / earlier.deviation, earlier.deviation / now.deviation)
         return bool((((now.mean - earlier.mean).abs() > FAR * earlier.deviation) | (spread > FAR)).any())
 
-    y = flat_targets(dataset)
     return differs(Scaling.of(y)) and (is_squared_loss(experiment.model.loss_name) or differs(Scaling.of_quartiles(y)))
 
 
-def _declared_range(dataset: Dataset) -> tuple[float, float] | None:
+def declared_target(dataset: Dataset) -> Any:
+    """Return the column of a table's target if a schema declares its range, and otherwise None."""
     columns = dataset.schema.columns if dataset.schema else ()
-    declared = [each for each in columns if each.role == "target" and each.declared and each.low is not None]
-    return (declared[0].usual or (declared[0].low, declared[0].high)) if declared else None
+    return next((each for each in columns if each.role == "target" and each.declared and each.low is not None), None)
+
+
+def _declared_range(dataset: Dataset) -> tuple[float, float] | None:
+    column = declared_target(dataset)
+    return None if column is None else column.usual or (column.low, column.high)
 
 
 def flat_targets(dataset: Dataset) -> Tensor:

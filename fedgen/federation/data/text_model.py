@@ -1,15 +1,13 @@
 """Describes the model of an experiment for the readers of tokens, if it is one of transformers or peft."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
 from fedgen import registry
+from fedgen.basics.annotations import signature_of
 from fedgen.contracts.text_model import TextModel, TextTask
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_custom_forward
@@ -86,7 +84,7 @@ def _describe(
         has_token_head=is_tagger,
         labels=tuple(label for _, label in sorted(config.id2label.items())) if "Classification" in class_name else (),
         problem_type=getattr(config, "problem_type", None) or "",
-        arguments=frozenset(name for each in classes for name in signature(each.forward).parameters),
+        arguments=frozenset(name for each in classes for name in signature_of(each.forward).parameters),
         has_token_types=hasattr(text_config, "type_vocab_size"),
         vocabulary_size=getattr(text_config, "vocab_size", 0),
         padding=padding,

@@ -1,7 +1,5 @@
 """Decides what a model of transformers predicts if the data have a target for each token: tags, or tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -14,6 +12,7 @@ from fedgen.contracts.text_model import TextModel
 from fedgen.data.language.token_intake import TokenInputReader
 from fedgen.data.start_run import earlier_preparation
 from fedgen.errors import SettingError
+from fedgen.lazy_samples import map_chunks, map_tokens, token_range
 from fedgen.settings.sections import ModelSection
 
 SAMPLES = 64
@@ -52,11 +51,10 @@ def with_token_head(
     # The model is an encoder by name, which can get either head.
     if keep_head or model.is_object:
         return replace(dataset, text_form=replace(dataset.text_form, task=None))
-    is_scored = dataset.y != IGNORED
-    scored_inputs = dataset.x.flatten(1)[:, : dataset.x.shape[-1]][is_scored]
+    scored_inputs = map_chunks(lambda x, y: x.flatten(1)[:, : x.shape[-1]][y != IGNORED], dataset.x, dataset.y)
     if model.mask_token is not None and 2 * int((scored_inputs == model.mask_token).sum()) > len(scored_inputs):
         return replace(dataset, text_form=replace(dataset.text_form, task="masked_tokens"))
-    if dataset.text_form.task and torch.equal(scored_inputs, dataset.y[is_scored]):
+    if dataset.text_form.task and torch.equal(scored_inputs, map_chunks(lambda y: y[y != IGNORED], dataset.y)):
         raise SettingError(
             f"model.name {section.name!r} is an encoder, and would only copy labels that equal its input_ids; mask the "
             'tokens that it is to predict, or choose a causal language model, such as "distilbert/distilgpt2"'
@@ -81,10 +79,10 @@ def _with_tags(
 ) -> Dataset:
     """Tags keep their numbers. They have the names that the data declare, or else those of a head that stays."""
     labels, given = [dataset.y, dataset.test_y], dataset.given_labels
-    if ignored_label == max(int(each.max()) for each in labels):  # such as 255, which needs no output
-        labels = [each.masked_fill(each == ignored_label, IGNORED) for each in labels]
+    if ignored_label == token_range(*labels)[1]:  # such as 255, which needs no output
+        labels = [map_tokens(lambda tags: tags.masked_fill(tags == ignored_label, IGNORED), each) for each in labels]
         given = GivenLabels(ignore_index=ignored_label)
-    count = max(2, *(1 + int(each.max()) for each in labels))
+    count = max(2, 1 + token_range(*labels)[1])
     if keeps_head and count > len(model.labels) and dataset.text_form.task:
         raise SettingError(
             f"model.name {section.name!r} has outputs for {len(model.labels)} tags, and the data have the tag "

@@ -1,7 +1,5 @@
 """The test samples with a backdoor's trigger, also for test sets that are read lazily."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The settings that a LoRA adapter implies, and checks that it is named in `model.weights` and not as the model."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from fedgen import registry

@@ -8,8 +8,6 @@ Two alternatives did worse. Comparing updates layer by layer finds no backdoors,
 from the median than the attackers in every layer. Weighted Flag learns much more slowly from non-IID data.
 """
 
-from __future__ import annotations
-
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.settings.choice import Choice, format_value

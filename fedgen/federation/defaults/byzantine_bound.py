@@ -5,8 +5,6 @@ a cohort. In gossip, it is the largest number in any honest peer's *inbox*, the 
 round. In both cases, f is then lowered until there are enough updates for the rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 

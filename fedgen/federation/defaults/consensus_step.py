@@ -8,8 +8,6 @@ A peer's *share* is the total mixing weight that it gives to its neighbours. The
 so that step * share stays within what is stable for the compressor.
 """
 
-from __future__ import annotations
-
 from fedgen.network.topology.graph import GivenMixing
 from fedgen.network.topology.round_graphs import GossipNetwork, network_of
 from fedgen.settings.choice import Choice

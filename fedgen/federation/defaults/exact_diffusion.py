@@ -7,8 +7,6 @@ In exact diffusion, each gossip peer subtracts a correction from its trained mod
 The exact form has decay = gain = 1. Lower values *damp* the correction, which is less accurate but more stable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import cycle, islice
 

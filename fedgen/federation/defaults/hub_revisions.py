@@ -21,8 +21,6 @@ The data set "encoded" has an encoder as its preprocessor, and wraps another dat
     revision = "..."                                       # the commit of that encoder
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 

@@ -3,8 +3,6 @@
 A `HubSnapshot` is the local folder of one commit, the `revision`, of a model from the Hugging Face Hub.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fedgen import registry
@@ -17,11 +15,10 @@ from fedgen.data.own_images import OwnImages
 from fedgen.data.vision.hub_images import HubImages
 from fedgen.errors import SettingError
 from fedgen.federation.defaults.model_objects import load_custom_module
-from fedgen.files.folders import data_folder
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.settings.choice import Choice
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, data_folder_of
 
 
 def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
@@ -98,7 +95,7 @@ def resize_settings(table: Table, snapshot: HubSnapshot, experiment: Experiment)
     images: OwnImages | HubImages = build_component("dataset", "data.dataset", name, parameters)
     model_input_size = ImageFormat.of(str(snapshot.folder)).size
     # Images of one size keep it unless the model's is smaller. Arrays, which are not resized, give None.
-    size = images.size_within(folder=data_folder(experiment.runtime.data_dir), largest=model_input_size)
+    size = images.size_within(folder=data_folder_of(experiment), largest=model_input_size)
     if size is None or size == images.size:
         return {}
     return {"size": [*size]}

@@ -1,7 +1,5 @@
 """The defaults of a model that the user's code loads with transformers or peft. They are those of a model by name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -1,7 +1,5 @@
 """The loss, the metrics and the partition that suit the records of a tokenizer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The default rate of SGD for a built-in model on scaled targets, and its decay."""
 
-from __future__ import annotations
-
 from math import inf
 
 import torch

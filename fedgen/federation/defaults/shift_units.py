@@ -1,7 +1,5 @@
 """Resolves the units of `model.trained = "shifts"`. A run stores them, so that all its processes use the same ones."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import nullcontext
 

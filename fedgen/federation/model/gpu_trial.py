@@ -4,8 +4,6 @@ A *probe* passes a few samples through the model before the run (`probing.py`). 
 on the *host*, its CPU, with all CUDA calls redirected. If that fails because of a device, the trial is left out.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ fedgen has not loaded such a model, so two things may not suit it:
   `frozen_dtype_of` keeps that part in 16 bits. `check_dtypes` refuses any other 16-bit model that cannot train.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

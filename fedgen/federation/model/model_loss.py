@@ -1,7 +1,5 @@
 """Builds the loss and the metrics of a model on its device, and checks that they support the targets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@
 called through `make_anywhere`, so that code that names a GPU also works in a process without one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
@@ -31,6 +29,7 @@ from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.base.model_scaling import with_carried_targets
 from fedgen.models.base.target_units import with_target_units
 from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
+from fedgen.models.hub.centred_head import centre_head
 from fedgen.models.hub.model import HubModel
 from fedgen.models.hub.peft_adapters import load_factors, load_saved_modules, merge_adapter
 from fedgen.models.hub.pretrained import SavedNetwork, Transformers, reorder_head
@@ -132,7 +131,7 @@ def _network_factory(section: ModelSection, network: object, dataset: Dataset, m
 
 
 def with_start_weights(
-    make: Callable[[], nn.Module], section: ModelSection, last_layer: LastLayer, rescale: Rescaling
+    make: Callable[[], nn.Module], section: ModelSection, last_layer: LastLayer, rescale: Rescaling, has_gradients: bool
 ) -> Callable[[], nn.Module]:
     """Wrap a module factory so that it loads `model.weights` and freezes the parameters that are not trained."""
 
@@ -165,7 +164,9 @@ def with_start_weights(
             subset.attach(module, is_hugging_face=not section.legacy_object)
         else:
             subset.choose(module)
-        mark_quantised(section, module)
+        mark_quantised(section, module)  # before the new layers freeze, so that they keep their precision
+        if section.centred_head and section.init == "module" and not has_gradients:
+            centre_head(module)
         if section.frozen_statistics:
             keep_evaluation_mode(module, dropout=bool(section.frozen_dropout))
             freeze_statistics(module)

@@ -4,8 +4,6 @@ A model is quantised either in its files, or by that setting while it is loaded.
 *marked* with the attribute `bytes_per_weight`, by which `quantised_layers` finds them.
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 from fedgen import registry

@@ -1,7 +1,5 @@
 """Rewrites the first and the last layer of `model.weights`, so that a run with another scaling starts as they do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch
@@ -31,8 +29,9 @@ class Rescaling:
             return cls()
         section, start = experiment.model, WeightsScaling.read(experiment.model.weights)
         carried = dataset.model_scaling
-        run = Scalings(dataset.scaling, dataset.target_scaling) | carried
-        has_norm = dataset.scaling is not None and not dataset.is_standardised  # which each run computes for its data
+        run = carried.after(dataset.outer_scaling)
+        # Each run computes the `norm` of embeddings for its own data.
+        has_norm = dataset.scaling is not None and not (dataset.is_standardised or dataset.shift)
         # A site builds frozen layers and the start of a log from the file of the weights, without its folder.
         sites_need_file = experiment.cross_silo and not (section.trained.name == "all" and has_gradients)
         is_recorded = start.is_in_file if sites_need_file else start.numbers is not None

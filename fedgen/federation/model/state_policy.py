@@ -1,7 +1,5 @@
 """Decides which tensors of a module its clients send, and which stay with them, such as a counter."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen import registry

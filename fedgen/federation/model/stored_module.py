@@ -1,7 +1,5 @@
 """Rebuilds the torch module of a run from its stored tensors."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 
@@ -12,7 +10,9 @@ from fedgen.federation.model.module_factory import build_module_factory
 from fedgen.federation.model.unprobed_model import is_pretrained, model_without_measures
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.hub.centred_head import plain_names
 from fedgen.models.hub.task_modules import without_wrapper
+from fedgen.models.model import Model
 from fedgen.models.quantised import unpack
 from fedgen.models.shared_weights import MadeAhead
 from fedgen.models.shifts import add_missing_biases
@@ -30,6 +30,8 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         is_row = {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes
         if is_row and (model.has_frozen_weights or not model.scaling):  # else the scaling is folded in already
             tensors = model.state_dict(model.layout.flatten(tensors))
+        elif tensors.keys() == {*plain_names(model.skeleton, model.layout.shapes)} != model.layout.shapes.keys():
+            tensors = _with_merged_head(model, tensors)
 
     # The run's seed gives missing tensors the initial values that they had in the run.
     with isolated_rng():
@@ -55,6 +57,14 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         if isinstance(part, nn.DataParallel):
             part.device_ids = []  # it then works on any device
     return module.eval()
+
+
+def _with_merged_head(model: Model, tensors: Tensors) -> Tensors:
+    """Return the state dict for trained tensors whose centred head is merged already, so that its update is zero."""
+    shapes = model.layout.shapes
+    row = model.layout.flatten({name: tensors.get(name, torch.zeros(shape)) for name, shape in shapes.items()})
+    new_layers = {name.removeprefix("model."): tensor for name, tensor in tensors.items() if name not in shapes}
+    return model.state_dict(row) | new_layers
 
 
 def _adopt_tensors(module: nn.Module, tensors: Tensors) -> nn.Module:

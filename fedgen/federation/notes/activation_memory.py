@@ -4,8 +4,6 @@ A pretrained model has a `MemoryPlan` (`step_memory.py`). Its peaks also include
 trained weights, which are subtracted here. Any other model is run on the CPU while its allocations are counted.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import dataclass
 from math import prod
@@ -27,7 +25,7 @@ from fedgen.machine.random_generator import own_global_generators
 from fedgen.models.chunked_evaluation import evaluation_batch_size, tokens_at_once
 from fedgen.models.model import Model
 from fedgen.privacy.dp_sgd import unfused_attention
-from fedgen.training.engines.cuda_graphs import AsProducts
+from fedgen.training.engines.convolution_products import AsProducts
 from fedgen.training.torch_optimizers import TorchOptimizer
 
 TRIAL_SAMPLES = 8

@@ -1,13 +1,13 @@
 """Counts the memory that torch allocates in a trial, and builds the batch for that trial."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+
+from fedgen.lazy_samples import map_chunks
 
 
 class AllocationCounter(TorchDispatchMode):
@@ -38,12 +38,14 @@ def longest_sample(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Copy the least padded sample, or the first. For a view, `AllocationCounter` would count the whole data set."""
     index = 0
     if not x.is_floating_point() and x.dim() in (2, 3):
-        rows = x if x.dim() == 2 else x[:, 0]
-        # The padding of a row is the run of equal tokens at its end.
-        differs_from_last = rows != rows[:, -1:]
-        padding_lengths = differs_from_last.flip(1).byte().argmax(1)
-        index = int(padding_lengths.argmin())
+        index = int(map_chunks(_padding_lengths, x).argmin())
     return x[index : index + 1].clone(), y[index : index + 1].clone()
+
+
+def _padding_lengths(x: Tensor) -> Tensor:
+    """The padding of a row is the run of equal tokens at its end."""
+    rows = x if x.dim() == 2 else x[:, 0]
+    return (rows != rows[:, -1:]).flip(1).byte().argmax(1)
 
 
 def repeat_sample(tensor: Tensor, count: int) -> Tensor:

@@ -1,7 +1,5 @@
 """Finds a custom attack that reads the honest updates without declaring it."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import torch

@@ -6,8 +6,6 @@ A run prints `derived_f_note` and `insufficient_f_note`. The latter covers two p
 `low_f_note` finds, and a rule that f = 0 turns into a plain mean, such as the trimmed mean.
 """
 
-from __future__ import annotations
-
 from math import ceil, sqrt
 
 import torch

@@ -4,8 +4,6 @@ A pretrained language model is first checked by its configuration. If that shows
 model: a change to the end of a sample must not change the outputs for its beginning.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Warns if the default cohort has too few clients to average out their differences, or leaves none to select."""
 
-from __future__ import annotations
-
 from fedgen.basics.notes import Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation

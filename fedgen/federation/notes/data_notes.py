@@ -3,8 +3,6 @@
 A *one-shot* method trains no model. *Setup rounds* precede the training, and exchange statistics of the clients' data.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import torch
@@ -17,9 +15,10 @@ from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.federation import Federation
+from fedgen.federation.data.reading import find_hidden_files
 from fedgen.federation.data.scaling_constants import is_private
 from fedgen.federation.trials.input_trial import has_custom_networks
-from fedgen.lazy_samples import chunks, is_random
+from fedgen.lazy_samples import chunks, is_random, subset
 from fedgen.settings.predicates import DENSE_MODELS
 
 GAN_SAMPLES = 256
@@ -27,6 +26,13 @@ GAN_SAMPLES = 256
 
 MAX_SCALE = 10.0
 """The size of features or targets above which models barely learn at the default learning rates."""
+
+
+def hidden_files_note(federation: Federation) -> str:
+    """Name both paths if the data directory and the user's folders have a file or folder of one name."""
+    pairs = find_hidden_files(federation.experiment)
+    texts = [f"{name!r} is read from {used}, and not from {hidden}" for name, (used, hidden) in pairs.items()]
+    return f"{'; '.join(texts)}; give the whole path for the other one" if texts else ""
 
 
 def large_features_note(federation: Federation) -> str:
@@ -92,7 +98,7 @@ def missing_training_classes_note(federation: Federation) -> str:
     held_by_clients = torch.cat(federation.shards)
     has_unassigned_samples = len(federation.training_indices) > len(held_by_clients)
     subject = "no client's sample" if has_unassigned_samples else "no training sample"
-    missing = _describe_missing(federation.dataset, federation.dataset.y[held_by_clients], subject)
+    missing = _describe_missing(federation.dataset, subset(federation.dataset.y, held_by_clients), subject)
     if not missing:
         return ""
     return Topic.CLASSES.warning(f"{missing}, so that no model can learn it; check the labels and their division")

@@ -1,7 +1,5 @@
 """The few lines in which a run says how it has read the user's data: clients, test samples, classes and attackers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from fedgen.basics.amounts import abridge, format_count

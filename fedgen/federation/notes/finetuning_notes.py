@@ -1,7 +1,5 @@
 """Notes on fine-tuning: on a loaded *head*, the last layer, and on LoRA adapters that differ from those of peft."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -41,11 +39,6 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
             "the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft"
         )
     module: Any = model.skeleton
-    if _has_balancing_loss(module):
-        yield Topic.UNTRAINED.warning(
-            "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
-            "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
-        )
     if dataset.kind == "classes" and is_pretrained_model(module):  # which has no wrapper to order its outputs
         yield from _class_order_notes(module.config.id2label, dataset.classes)
     loaded: Any = without_wrapper(module)
@@ -114,11 +107,6 @@ def _weights_that_only_peft_adapts(model: Model, targets: str | Sequence[str]) -
         return set()
     trained_directly = {name.removeprefix("model.") for name in model.layout.shapes}
     return adapted_by_peft - adapted_weights(module) - trained_directly
-
-
-def _has_balancing_loss(module: nn.Module) -> bool:
-    config = module.model.config.get_text_config() if isinstance(module, LanguageModel) else None
-    return bool(getattr(config, "output_router_logits", False))
 
 
 def _is_quantised_without_adapters(module: nn.Module) -> bool:

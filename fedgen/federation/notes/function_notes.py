@@ -15,8 +15,6 @@ There are two main notes. `_gets_f_notes` says that a parameter gets f, as `n_by
 `f_text` is how a message names the value of f, and `function.key` is the setting that names the function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from inspect import Parameter
 

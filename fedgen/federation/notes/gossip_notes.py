@@ -1,7 +1,5 @@
 """Notes on a gossip run that behaves differently from what its settings suggest."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import torch

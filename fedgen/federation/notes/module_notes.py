@@ -4,8 +4,6 @@ Those on buffers and other state are in `state_notes.py`. The model's `reach` ha
 parameters that got no gradient (`unused`), and the tensors `outside` the model that got one.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging
@@ -17,7 +15,8 @@ from fedgen.federation.custom_training import load_fit
 from fedgen.federation.model.module_factory import build_module_factory
 from fedgen.federation.notes import state_notes
 from fedgen.federation.notes.state_notes import list_names
-from fedgen.federation.trials.head_trial import depends_on_head, has_local_head, head_trial, leaves_no_body, trace_head
+from fedgen.federation.trials.head_choice import depends_on_head, has_local_head, leaves_no_body
+from fedgen.federation.trials.head_trial import head_trial, trace_head
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.custom_task import TaskModel
 from fedgen.settings.choice import LANGUAGE_METRICS

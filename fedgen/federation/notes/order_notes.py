@@ -1,7 +1,5 @@
 """Says in which order index lists count the samples of a data set whose reader sorts them."""
 
-from __future__ import annotations
-
 from fedgen.basics.notes import Note, Topic
 from fedgen.data.sample_order import SORTED
 from fedgen.federation import Federation

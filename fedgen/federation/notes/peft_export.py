@@ -5,8 +5,6 @@ peft wraps the whole layer instead. Both agree only if they adapt the same weigh
 rather than reading their weights directly.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterable

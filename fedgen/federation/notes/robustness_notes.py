@@ -1,7 +1,5 @@
 """Notes on the limits of a run's attack and defence. Those on `aggregation.f` are in `bound_notes.py`."""
 
-from __future__ import annotations
-
 from fedgen.aggregation.rare_inputs import examined_layers
 from fedgen.basics.notes import Note, Topic
 from fedgen.contracts import Attack

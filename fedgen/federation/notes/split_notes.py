@@ -1,10 +1,10 @@
 """Notes on the splits that fedgen makes of a user's data, which the data may not allow."""
 
-from __future__ import annotations
-
+from fedgen.basics.amounts import quote_names
 from fedgen.basics.notes import Note, Topic
 from fedgen.basics.published_names import is_pretrained
 from fedgen.custom.origin import names_custom_code
+from fedgen.data.vision.image_folders import names_split
 from fedgen.federation import Federation
 from fedgen.federation.real_data import reader_name
 from fedgen.settings.experiment import has_splits_as_keys
@@ -36,10 +36,30 @@ def pooled_note(federation: Federation) -> str:
     elif dataset.client is not None and partition == DataSection().partition:  # a lazy data set shows its owners late
         remedy = f'set data.partition = "natural" and data.clients = {len(dataset.clients)}'
     else:
-        return ""
+        return _pooled_folders_note(federation)
     return Topic.SPLIT.warning(
         f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
         f"{partition.name!r} pools and divides it again; to keep these clients, {remedy}"
+    )
+
+
+def _pooled_folders_note(federation: Federation) -> str:
+    """Say that the folders of the user's images, which may be clients, are not."""
+    experiment, dataset = federation.experiment, federation.dataset
+    partition = experiment.data.partition.name
+    if reader_name(experiment) != "images" or dataset.domain is None or partition in ("natural", "file"):
+        return ""
+    folders = [dataset.domains[domain] for domain in dataset.domain.unique().tolist()]
+    if len(folders) < 2 or any(map(names_split, folders)):
+        return ""
+    if partition == "domains" and experiment.data.clients == len(folders):
+        return ""
+    action = "divides them" if partition == "domains" else "has pooled them, and divides them again"
+    return Note(
+        f"data.dataset {dataset.name!r} has {len(folders):,} folders of class folders ({quote_names(folders)}), and "
+        f"data.partition {partition!r} {action} among {experiment.data.clients:,} clients; for one client each, "
+        "leave out data.partition and data.clients",
+        Topic.SPLIT,
     )
 
 

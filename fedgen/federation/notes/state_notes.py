@@ -5,8 +5,6 @@ A trial step has found the buffers and frozen parameters that training changes. 
 module, perhaps without weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import nn

@@ -5,8 +5,6 @@ The model runs on fake tensors, which have shapes but no values, while an `Alloc
 module without weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial

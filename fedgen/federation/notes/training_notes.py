@@ -1,7 +1,5 @@
 """Notes on how a run will train and evaluate its model."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from fedgen.basics.amounts import human_bytes

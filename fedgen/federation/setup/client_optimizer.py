@@ -1,7 +1,5 @@
 """Builds the client optimiser of an experiment."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

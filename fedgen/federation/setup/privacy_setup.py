@@ -5,8 +5,6 @@ noise to the aggregate (`PerParticipant`). The *multiplier* is the noise's stand
 norm, and the *rate* is the probability with which a unit is sampled.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil
 from types import SimpleNamespace

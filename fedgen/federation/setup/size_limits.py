@@ -1,7 +1,5 @@
 """Refuses a new run whose preparation alone would take minutes or fill the memory. Stored runs have no such limits."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from fedgen import registry

@@ -14,8 +14,6 @@ Two conversions may be needed:
 If the labels have kept their values, but the loss ignores one of them, `given_labels` has that one and no `values`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

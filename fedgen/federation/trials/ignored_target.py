@@ -5,8 +5,6 @@ has passed to torch's cross-entropy in a trial. The autograd graph of the loss r
 `WatchedCalls` does. `IGNORED` is torch's default, which metrics always leave out.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Mapping
 from contextlib import suppress

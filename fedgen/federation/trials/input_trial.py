@@ -9,8 +9,6 @@ data set asks three questions. `numbering` and `takes_numbers` are about labels,
 - "pixels": float32 images from 0 to 1, with channels first.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

@@ -16,8 +16,6 @@ Much depends on what is known about the loss. There are three cases:
 - It is the user's function, of which neither is known. It is then called to see on which labels it fails.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Finds out how a loss treats integer labels: by recognising it, or else by calling it."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional

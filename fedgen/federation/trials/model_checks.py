@@ -1,7 +1,5 @@
 """Checks that a model takes the samples, and that loss and metrics take its outputs. Each raises SettingError."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 
@@ -18,6 +16,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.data.hub_models import is_planning
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
+from fedgen.lazy_samples import token_range
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.activation_checkpointing import blocks_of
 from fedgen.models.base.flat_model import PerSample
@@ -97,7 +96,7 @@ def check_tokens(section: ModelSection, module: object, dataset: Dataset) -> Non
     token_tensors = [dataset.x, dataset.test_x]
     if dataset.kind == "tokens":  # the targets are tokens too
         token_tensors += [dataset.y, dataset.test_y]
-    largest = max(int(tokens.max()) for tokens in token_tensors if tokens.numel())
+    _, largest = token_range(*token_tensors)
     embeddings = len(module.model.get_input_embeddings().weight)
     if largest >= embeddings:
         raise SettingError(

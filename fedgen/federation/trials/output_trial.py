@@ -4,8 +4,6 @@ The *form* of the outputs is how their shape relates to the targets, and their *
 Small logits can look like probabilities, so a trial tests whether the outputs stay in [0, 1] under huge weights.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

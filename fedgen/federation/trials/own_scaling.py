@@ -1,7 +1,5 @@
 """Trials of `training.compute_loss`, which find out how the model has to scale its inputs and its gradients."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 
@@ -10,7 +8,7 @@ from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.federation.custom_training import load_function
+from fedgen.federation.custom_training import load_task_functions
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.models.base.model_scaling import linear_layers
 from fedgen.models.custom_task import CustomTask
@@ -54,9 +52,7 @@ def loss_of_outputs(experiment: Experiment, dataset: Dataset, is_private: bool, 
 
 def _compute_loss(experiment: Experiment, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     training = experiment.training
-    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
-    collate = load_function("data.collate", experiment.data.collate, "samples")
-    assert compute_loss is not None
+    compute_loss, collate = load_task_functions(training, experiment.data.collate)
     with cuda_as_host(training.on_gpu):
         loss: Tensor = CustomTask(compute_loss, collate, None, len(y), training.batch_weight)(module, x, y)["loss"]
     return loss

@@ -1,7 +1,5 @@
 """Decides how DP-SGD gets the gradient of each sample: for many at once with vmap, or in a pass for each."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

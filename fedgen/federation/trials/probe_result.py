@@ -6,8 +6,6 @@ Only one process probes, and records the findings in its model. `ProbeResult.of`
 `local_tensors` becomes the model's `client_buffers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -7,8 +7,6 @@ The *form* of the outputs says what they mean, such as logits. `adapt_measures` 
 A large pretrained model may be *weightless*: its tensors have shapes, but no values.
 """
 
-from __future__ import annotations
-
 import gc
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ trial records what it returns as `TaskFindings`, from which `task_metrics.py` bu
 If the samples are objects of the user's own, they are in the store `task.samples`, and x has only their indices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
@@ -24,7 +22,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.federation.custom_training import load_function
+from fedgen.federation.custom_training import load_task_functions
 from fedgen.federation.trials.model_checks import first_samples
 from fedgen.federation.trials.task_metrics import add_output_metrics, with_findings
 from fedgen.federation.trials.watched_calls import WatchedCalls
@@ -42,9 +40,7 @@ TEST_LOOP_ADVICE = "; to evaluate in another way than you train, name a test loo
 
 def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Model:
     training = experiment.training
-    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
-    collate = load_function("data.collate", experiment.data.collate, "samples")
-    assert compute_loss is not None
+    compute_loss, collate = load_task_functions(training, experiment.data.collate)
     batch_size = training.batch_size
     if dataset.kind == "tokens":  # the logits of a whole batch may not fit in evaluation either
         batch_size = min(batch_size, training.micro_batch_size or batch_size)

@@ -1,7 +1,5 @@
 """Finds out without an autograd graph how `training.compute_loss` treats its outputs and targets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

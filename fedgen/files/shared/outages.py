@@ -1,10 +1,8 @@
 """Reads and writes that outlast a short outage of a network file system, and never take it for a missing file.
 
-`Path.glob`, `os.walk`, `os.path.exists` and, in some versions of Python, `Path.exists` hide the errors of a file
-system. Code that starts again, falls back, repeats or deletes because of what it finds uses these functions instead.
+`Path.glob`, `os.walk`, `os.path.exists` and `Path.exists` hide the errors of a file system. Code that starts again,
+falls back, repeats or deletes because of what it finds uses these functions instead.
 """
-
-from __future__ import annotations
 
 import errno
 import os
@@ -17,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 
-from fedgen.basics.context_variables import set_within
 from fedgen.errors import FedgenError, SettingError
 
 TRANSIENT = frozenset(
@@ -68,7 +65,7 @@ def unavailable_as_setting_error() -> Iterator[None]:
 @contextmanager
 def without_pauses_when(is_stopping: Callable[[], bool]) -> Iterator[None]:
     """Try again at once after a request to stop, as a batch system soon kills the job."""
-    with set_within(_IS_STOPPING, is_stopping):
+    with _IS_STOPPING.set(is_stopping):
         yield
 
 

@@ -4,8 +4,6 @@ The job that has claimed a folder last owns it. An earlier one notices that befo
 blocks nobody, so that of a killed job does no harm.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Iterable, Iterator
@@ -15,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from uuid import uuid4
 
-from fedgen.basics.context_variables import set_within
 from fedgen.errors import FedgenError
 from fedgen.files.shared.outages import exists, read_bytes
 
@@ -70,7 +67,7 @@ def current_claims() -> tuple[Claim, ...]:
 def bound_by(claims: Iterable[Claim]) -> Iterator[None]:
     """Let `check_owner` check these claims, which may be those of the study that has started this process."""
     by_folder = {claim.folder: replace(claim, process=os.getpid()) for claim in (*current_claims(), *claims)}
-    with set_within(_CLAIMS, tuple(by_folder.values())):
+    with _CLAIMS.set(tuple(by_folder.values())):
         yield
 
 

@@ -1,7 +1,5 @@
 """Small rotations, changes of size, shears and shifts of images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import pi
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Random crops of padded images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

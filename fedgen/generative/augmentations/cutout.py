@@ -1,7 +1,5 @@
 """Cutout: erases a random rectangle of an image."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Random horizontal flips of images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """A user's function as an augmentation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

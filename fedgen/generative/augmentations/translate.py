@@ -1,7 +1,5 @@
 """Shifts of images by whole pixels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

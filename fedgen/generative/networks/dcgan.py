@@ -1,7 +1,5 @@
 """Convolutional generator and discriminator, for images whose sides halve as often as there are stages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from math import prod

@@ -1,7 +1,5 @@
 """A GAN for images whose generator starts from one Gaussian per class and learns only a residual."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated

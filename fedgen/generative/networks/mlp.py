@@ -1,7 +1,5 @@
 """Fully connected generator and discriminator, for small samples of any shape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from math import prod

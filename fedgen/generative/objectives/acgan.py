@@ -1,7 +1,5 @@
 """The auxiliary classifier (AC-GAN): the discriminator also predicts the class."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The auxiliary discriminative classifier, which separates real from generated samples within each class."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The projection discriminator: realness for a label is a learned direction in the features."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor, nn

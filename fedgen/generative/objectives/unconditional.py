@@ -1,7 +1,5 @@
 """The unconditional objective, whose discriminator ignores the labels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The Wasserstein GAN with a gradient penalty (WGAN-GP)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

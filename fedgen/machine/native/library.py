@@ -1,7 +1,5 @@
 """The compiled library, where this installation has one and the processor can run it."""
 
-from __future__ import annotations
-
 import ctypes
 from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES

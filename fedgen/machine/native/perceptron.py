@@ -1,7 +1,5 @@
 """Validates the arguments of the C kernel that trains multilayer perceptrons, and calls it."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass

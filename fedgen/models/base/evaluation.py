@@ -1,7 +1,5 @@
 """Evaluates a model: its loss, its metrics and its features for each sample."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -157,11 +155,17 @@ class EvaluatedModel(FlatModel):
         tensors = self.layout.view(row)
         return tensors | singular_vectors(self.module, tensors)
 
-    def _call_with(self, tensors: Tensors, function: Callable[[], Tensors]) -> Tensors:
+    def backward(self, tensors: Tensors, loss: Tensor) -> None:
+        """Differentiate the loss of a `forward` with these tensors, which checkpointed blocks need once more."""
+        leaves = [tensor for tensor in tensors.values() if tensor.requires_grad]
+        inputs = leaves if self.reach.outside else None  # reentrant checkpoints allow none
+        self._call_with(tensors, partial(torch.autograd.backward, loss, inputs=inputs))
+
+    def _call_with[T](self, tensors: Tensors, function: Callable[[], T]) -> T:
         """Call a function while the module has these tensors, which are copied only once for all its passes."""
         with self._with_own_buffers(tensors) as own:
             named = {f"module.{name}": value for name, value in own.items()}
-            return cast(Tensors, functional_call(Applied(self.module, function), named))
+            return cast(T, functional_call(Applied(self.module, function), named))
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
         at_once = choose_part_size(forward, x, bool(self.changing_attribute), tokens_at_once(module, y))

@@ -1,7 +1,5 @@
 """Builds the torch module of a model, and maps flat rows to its tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -3,8 +3,7 @@
 The groups follow from the batch and the kind of device alone. `padding_trial.py` says which models get them.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
@@ -20,7 +19,7 @@ from fedgen.models.generation import scored_lengths
 from fedgen.models.hub.task_modules import LanguageModel
 
 PASS_TOKENS, PASS_TOKENS_ON_GPU = 48, 4096
-"""The fixed cost of one more pass, in tokens. A batch is split only where that saves more padding."""
+"""The fixed cost of one more pass without a CUDA graph, in tokens. A batch is split only to save more padding."""
 
 
 @dataclass(frozen=True)
@@ -33,10 +32,14 @@ class Group:
     y: Tensor
 
 
-def group_rows(lengths: Tensor, pass_tokens: int) -> list[Tensor]:
-    """Return the groups of rows with the least cost: their padded tokens, and `pass_tokens` for each group.
+PassCost = Callable[[int, int], int]
+"""(rows, width) -> the cost of a pass, in tokens."""
 
-    >>> [rows.tolist() for rows in group_rows(torch.tensor([90, 5, 6, 80]), pass_tokens=20)]
+
+def group_rows(lengths: Tensor, pass_cost: PassCost) -> list[Tensor]:
+    """Return the groups of rows with the least total cost.
+
+    >>> [rows.tolist() for rows in group_rows(torch.tensor([90, 5, 6, 80]), lambda rows, width: 20 + rows * width)]
     [[1, 2], [0, 3]]
     """
     sorted_lengths, order = lengths.sort(stable=True)
@@ -44,30 +47,37 @@ def group_rows(lengths: Tensor, pass_tokens: int) -> list[Tensor]:
     # For each number of shortest rows that ends with a length: their least cost, and where their last group begins.
     best = {0: (0, 0)}
     for width, end in zip(widths.tolist(), counts.cumsum(0).tolist(), strict=True):
-        best[end] = min((cost + pass_tokens + (end - start) * width, start) for start, (cost, _) in best.items())
+        best[end] = min((cost + pass_cost(end - start, width), start) for start, (cost, _) in best.items())
     cuts = [len(lengths)]
     while cuts[-1]:
         cuts.append(best[cuts[-1]][1])
     return [order[start:end].sort().values for start, end in pairwise(reversed(cuts))]
 
 
+def divide_rows(lengths: Tensor, pass_cost: PassCost, largest: int | None) -> list[Tensor]:
+    """Return the groups of `group_rows`, of which those with more than `largest` rows are divided further."""
+    groups: list[Tensor] = []
+    for alike in group_rows(lengths, pass_cost):
+        if largest is not None and len(alike) > largest:
+            groups += alike[lengths[alike].argsort(stable=True)].tensor_split(ceil(len(alike) / largest))
+        else:
+            groups.append(alike)
+    return groups
+
+
 def length_groups(module: nn.Module, x: Tensor, y: Tensor, largest: int | None = None) -> list[Group]:
     """Divide the batch x[b, ...], y[b, ...] of a module that ignores padding into groups of at most `largest` rows."""
     is_causal = predicts_tokens(module)
-    x, y = _with_copy(x), _with_copy(y) if is_causal else y
-    lengths = _lengths(module, readable(x), readable(y))
+    x, y = with_copy(x), with_copy(y) if is_causal else y
+    lengths = computed_lengths(module, readable(x), readable(y))
     groups = []
-    for alike in group_rows(lengths, PASS_TOKENS if x.device == HOST else PASS_TOKENS_ON_GPU):
-        if largest is not None and len(alike) > largest:
-            parts = alike[lengths[alike].argsort(stable=True)].tensor_split(ceil(len(alike) / largest))
-        else:
-            parts = (alike,)
-        for rows in parts:
-            length = int(lengths[rows].max())
-            samples = (x, y) if len(parts) == 1 and len(rows) == len(x) else (select(x, rows), select(y, rows))
-            if is_causal and x.dim() == 2:  # other modules cut their padding themselves
-                samples = cut_to(length, *samples)
-            groups.append(Group(rows, length, *samples))
+    pass_tokens = PASS_TOKENS if x.device == HOST else PASS_TOKENS_ON_GPU
+    for rows in divide_rows(lengths, lambda count, width: pass_tokens + count * width, largest):
+        length = int(lengths[rows].max())
+        samples = (x, y) if len(rows) == len(x) else (select(x, rows), select(y, rows))
+        if is_causal and x.dim() == 2:  # other modules cut their padding themselves
+            samples = cut_to(length, *samples)
+        groups.append(Group(rows, length, *samples))
     return groups
 
 
@@ -76,11 +86,12 @@ def predicts_tokens(module: nn.Module) -> bool:
     return isinstance(module, LanguageModel) or getattr(type(module), "is_causal", False)
 
 
-def _with_copy(tensor: Tensor) -> Tensor:
+def with_copy(tensor: Tensor) -> Tensor:
+    """Return a tensor that is `readable` on the host. If it has no copy there yet, a GPU is waited for."""
     return tensor if readable(tensor).device == HOST else with_host_copy(tensor[:], on_host(tensor))
 
 
-def _lengths(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+def computed_lengths(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     """Return int64[b], the positions that the module computes for each sample."""
     if predicts_tokens(module) and x.dim() == 2:
         return scored_lengths(y)
@@ -109,7 +120,7 @@ class RowEnds:
 
     def cut(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return a batch that ends at its longest row, in contiguous tensors."""
-        x, y = _with_copy(x), _with_copy(y) if y.dim() > 1 else y
+        x, y = with_copy(x), with_copy(y) if y.dim() > 1 else y
         lengths = text_lengths(readable(x), self.padding) + self.ends_texts
         if y.dim() > 1 and not y.is_floating_point():
             is_scored = (readable(y) != IGNORED).any(1)

@@ -5,8 +5,6 @@
 - `folded` has the constants in the weights of plain layers. It is what leaves a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The last layer of a regression model that is trained on standardised targets, and predicts in their own units."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """A small causal transformer, which predicts the next token."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """The built-in models, for inputs of any shape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from math import prod

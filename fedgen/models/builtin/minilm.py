@@ -1,7 +1,5 @@
 """all-MiniLM-L6-v2 from the Hugging Face Hub: its tokenizer, and a classifier on its sentence embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +12,8 @@ from torch.nn import functional
 
 from fedgen.data.hub_models import HubSnapshot
 from fedgen.errors import SettingError
-from fedgen.machine.host_copies import readable
 from fedgen.machine.random_generator import isolated_rng
+from fedgen.models.base.planned_sizes import used_width
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.registry import register
@@ -54,6 +52,11 @@ def minilm_encoder(layers: Sequence[int] = ()) -> SentenceEncoder:
     return SentenceEncoder(bert, layers)
 
 
+def _count_tokens(ids: Tensor) -> int:
+    """Return the number of tokens of the longest text."""
+    return int((ids != 0).sum(1).max())
+
+
 class SentenceEncoder(nn.Module):
     """The unit-norm token mean of a BERT's last layer, or the concatenated means of `layers` (from 1)."""
 
@@ -69,7 +72,7 @@ class SentenceEncoder(nn.Module):
 
     def forward(self, ids: Tensor) -> Tensor:
         """Return vectors [b, d] for ids int64[b, t], which are padded with 0."""
-        ids = ids[:, : int((readable(ids) != 0).sum(1).max())]
+        ids = ids[:, : used_width(ids, _count_tokens)]
         real = ids != 0
         # BertEmbeddings adds these in another order. That would change the last bits, and so the data of stored runs.
         parts = self.embeddings
@@ -91,6 +94,9 @@ class TextClassifier(nn.Module):
         super().__init__()
         self.encoder, self.norm, self.padding = encoder, norm, 0
         self.head = nn.Linear(encoder.width, outputs)
+
+    def text_width(self, ids: Tensor) -> int:
+        return _count_tokens(ids)
 
     def forward(self, ids: Tensor) -> Tensor:
         return self.head(self.norm * self.encoder(ids))  # type: ignore[no-any-return]

@@ -1,7 +1,5 @@
 """Residual networks for CIFAR-sized and ImageNet-sized images."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

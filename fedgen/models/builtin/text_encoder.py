@@ -1,7 +1,5 @@
 """all-MiniLM-L6-v2: sentences to 384 numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,7 +46,7 @@ class MiniLmEncoder(TruncatingEncoder):
         together = [order[first : first + self.batch] for first in range(0, len(order), self.batch)]
 
         def encode_batch(places: list[int]) -> Tensor:
-            vectors: Tensor = bert(pad_tokens([rows[place] for place in places], self.tokens).to(device))
+            vectors: Tensor = bert(pad_tokens([rows[place] for place in places], self.tokens)[:].to(device))
             return vectors
 
         embeddings = torch.empty(len(rows), bert.width)

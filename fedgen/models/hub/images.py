@@ -1,16 +1,14 @@
 """Pretrained image encoders, and the preprocessing that pretrained image models expect."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from inspect import signature
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fedgen.basics.annotations import signature_of
 from fedgen.data.embedded.embeddings import LearnedEncoder
 from fedgen.data.hub_models import HubSnapshot, Revision, display_name, settings_in
 from fedgen.errors import SettingError
@@ -97,7 +95,7 @@ class ImageEmbeddings(nn.Module):
         super().__init__()
         self.model, self.form, self.unpooled = model, form, unpooled
         other_sizes = "interpolate_pos_encoding"  # which some models take only if they are configured to
-        parameters = signature(getattr(model, "get_image_features", model.forward)).parameters
+        parameters = signature_of(getattr(model, "get_image_features", model.forward)).parameters
         self.settings = {other_sizes: True} if other_sizes in parameters else {}
 
     def forward(self, x: Tensor) -> Tensor:

@@ -1,7 +1,5 @@
 """Computes the last layer of a language model at the mask position only, which saves most of its cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

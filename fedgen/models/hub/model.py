@@ -1,7 +1,5 @@
 """Fine-tuning of a pretrained model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, ClassVar

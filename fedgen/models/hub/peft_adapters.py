@@ -1,9 +1,8 @@
 """Converts between the adapters of a module and the format of Hugging Face peft."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from math import isclose
+from operator import attrgetter
 from typing import Any, NoReturn
 
 import torch
@@ -12,6 +11,7 @@ from torch import Tensor, nn
 from fedgen.basics.json_types import Json
 from fedgen.data.adapter_files import PREFIX, Adapter
 from fedgen.errors import SettingError
+from fedgen.models.hub.centred_head import centred_head_names, plain_names
 from fedgen.models.hub.pretrained import class_order, have_names, head_of
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.models.lora import CLASSIFIERS, LowRankUpdate, is_named, is_ordinary, is_transposed
@@ -202,9 +202,11 @@ def _with_saved_modules(
 ) -> tuple[dict[str, Json], Tensors]:
     """Complete an adapter by its task, and by the whole layers that are trained beside it."""
     layers = dict(module.model.named_modules())
-    saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in trained])
+    saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in plain_names(module, trained)])
     for name in saved:
         tensors = tensors | {f"{name}.{key}": value for key, value in layers[name].state_dict().items()}
+    tensors = {name: value for name, value in tensors.items() if ".parametrizations." not in name}
+    tensors |= {name: attrgetter(name)(module.model) for name in centred_head_names(module.model)}
     return config | {"task_type": _task_of(module), "modules_to_save": [*saved] or None}, _as_stored(tensors)
 
 

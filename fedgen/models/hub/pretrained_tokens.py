@@ -1,7 +1,5 @@
 """The tokens of any model of Hugging Face's transformers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

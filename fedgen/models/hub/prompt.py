@@ -1,7 +1,5 @@
 """Classification by prompting: a language model predicts a label word at the mask position, even before training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,7 +11,7 @@ from fedgen.contracts.targets import Targets
 from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS, HubSnapshot
 from fedgen.data.language.texts import padding_mask
 from fedgen.errors import SettingError
-from fedgen.machine.host_copies import readable
+from fedgen.models.base.planned_sizes import used_width
 from fedgen.models.hub.mask_position import find_narrowed_part, looking_at, narrow_to_mask, path_of
 from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
 from fedgen.models.hub.prompt_trial import PromptFindings, find_once
@@ -103,8 +101,7 @@ class Prompted(nn.Module):
 
     def forward(self, ids: Tensor) -> Tensor:
         lengths = self._count_words(ids)
-        if not torch.compiler.is_compiling() and not torch._C._functorch.is_batchedtensor(ids):
-            ids = ids[:, : max(self.first, int(self._count_words(readable(ids)).max()))]
+        ids = ids[:, : used_width(ids, self.text_width)]
         samples = ids.shape[0]
         before, after = (part.expand(samples, -1) for part in (self.before, self.after))
         room = torch.full_like(after, self.padding)
@@ -113,6 +110,14 @@ class Prompted(nn.Module):
         tokens = tokens.scatter(1, ends + torch.arange(len(self.after), device=ids.device), after)
         mask = torch.arange(tokens.shape[1], device=ids.device) < ends + len(self.after)
         return self._scores(tokens, mask.long(), ends + self.gap)
+
+    @property
+    def prompt_length(self) -> int:
+        return len(self.before) + len(self.after)
+
+    def text_width(self, ids: Tensor) -> int:
+        """Return the number of positions that the longest text takes, without its end."""
+        return max(self.first, int(self._count_words(ids).max()))
 
     def _count_words(self, ids: Tensor) -> Tensor:
         """Return int64[b, 1], the tokens of each text without its end and its padding."""

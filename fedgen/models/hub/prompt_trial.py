@@ -1,7 +1,5 @@
 """Makes the trial passes of a prompted model once, and on the GPU if the run trains on one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -13,7 +11,6 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from fedgen.basics.context_variables import set_within
 from fedgen.machine.device import HOST, device_of, has_gpu
 
 
@@ -48,14 +45,14 @@ def findings_for_gpu_runs() -> dict[PromptKey, PromptFindings]:
 
 def make_for_device(make: Callable[[], nn.Module], device: str, precision: str) -> nn.Module:
     """Make the module of a run with this `training.device` and `training.precision`."""
-    with set_within(_DEVICE_AND_PRECISION, (device, precision)):
+    with _DEVICE_AND_PRECISION.set((device, precision)):
         return make()
 
 
 @contextmanager
 def without_prompt_trial() -> Iterator[None]:
     """Make modules of which only the shapes matter."""
-    with set_within(_IS_SKIPPED, True):
+    with _IS_SKIPPED.set(True):
         yield
 
 

@@ -1,7 +1,5 @@
 """A pretrained model that turns sentences into embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache

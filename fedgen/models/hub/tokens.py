@@ -1,7 +1,5 @@
 """The tokenizer of a pretrained model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fedgen.data.hub_models import HubSnapshot, Revision

@@ -1,7 +1,5 @@
 """Detects changes to the plain attributes of a module, such as a step counter."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np
@@ -31,11 +29,18 @@ def memory_of(module: nn.Module) -> dict[str, object]:
     marks: dict[str, object] = {}
     for path, part in module.named_modules():
         prefix = path and f"{path}."
-        for name, value in vars(part).items():
-            if name not in IGNORED and not any(name + end in part._parameters for end in RECOMPUTED_FROM):
-                marks[prefix + name] = _mark(value, depth=4)
+        marks |= {prefix + name: _mark(value, depth=4) for name, value in plain_attributes(part).items()}
         marks |= {prefix + name: buffer is None for name, buffer in part._buffers.items()}
     return marks
+
+
+def plain_attributes(layer: nn.Module) -> dict[str, object]:
+    """Return the attributes in which a layer may keep state, besides its parameters and buffers."""
+    return {
+        name: value
+        for name, value in vars(layer).items()
+        if name not in IGNORED and not any(name + end in layer._parameters for end in RECOMPUTED_FROM)
+    }
 
 
 def first_changed_attribute(before: dict[str, object], after: dict[str, object]) -> str:

@@ -1,7 +1,5 @@
 """Reads the structure of a forward pass from its autograd graph."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The features of a model, which are the inputs of its head, and loss terms that depend on them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from threading import get_ident

@@ -1,7 +1,5 @@
 """Finds, by a trial pass, the layers of a module whose inputs depend on no trained parameter."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeGuard

@@ -5,8 +5,6 @@ normalisation in a cosine classifier, is therefore irrelevant, and so is the ord
 A normalisation layer or a PReLU counts as a part of the layer before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any

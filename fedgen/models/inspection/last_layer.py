@@ -1,7 +1,5 @@
 """Finds the layer whose output a module returns, regardless of the order in which layers were created."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field

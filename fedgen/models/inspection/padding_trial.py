@@ -1,6 +1,8 @@
-"""Finds out whether a text model gives a sample the same outputs in every batch, so that it can be grouped."""
+"""Finds out whether a text model gives a sample the same outputs in every batch, so that it can be grouped.
 
-from __future__ import annotations
+Grouping texts by length changes how much padding follows each, and which texts share a batch. The kinds of a model's
+layers show that neither matters to a language model. Any other model must also pass a trial on two texts.
+"""
 
 from contextlib import ExitStack
 from typing import Any
@@ -20,7 +22,7 @@ KNOWN_PACKAGES = frozenset({"bitsandbytes", "fedgen", "peft", "torch", "transfor
 """The packages whose layers treat each sample alone, except for BatchNorm and mixtures of experts."""
 
 SHORT = 4
-"""The tokens of the shorter text of the trial."""
+"""The number of tokens in the shorter text of the trial: the first two and the last two of a real text."""
 
 ROUNDING = 1e-3
 """The relative difference between a text's features alone and in a batch that is put down to float32 rounding."""
@@ -42,12 +44,47 @@ def ignores_padding(module: nn.Module, x: Tensor) -> bool:
     return predicts_tokens(module) or _passes_trial(module, x)
 
 
+def short_and_long_text(module: nn.Module, x: Tensor) -> Tensor:
+    """Return a batch of two texts: one of `SHORT` tokens with padding after it, and one that fills the width.
+
+    Both are cut from the longest text of x[s, t], and keep its special tokens at both ends. In x[s, 2, t], the
+    tokens are the first row of a sample, and their types or the decoder's tokens the second.
+
+    >>> module = nn.Module()
+    >>> module.padding = 0
+    >>> short_and_long_text(module, torch.tensor([[101, 5, 6, 7, 8, 102, 0]])).tolist()
+    [[101, 5, 8, 102, 0], [101, 5, 5, 8, 102]]
+    """
+    padding = vars(module)["padding"]
+    lengths = text_lengths(x, padding)
+    longest, last = x[int(lengths.argmax())], int(lengths.max()) - 1
+
+    def tokens_at(*positions: int) -> Tensor:
+        return longest[..., [min(max(position, 0), last) for position in positions]]  # a very short text repeats some
+
+    opening, closing = tokens_at(0, 1), tokens_at(last - 1, last)
+    # Some models read the first padding token as the end of the text. They need a second one, which they mask.
+    filler = tokens_at(1, 1) if vars(module).get("ends") else tokens_at(1)
+    short = torch.cat([opening, closing, filler], dim=-1)
+    long = torch.cat([opening, filler, closing], dim=-1)
+    short_tokens = short[0] if x.dim() == 3 else short
+    short_tokens[SHORT:] = padding
+    return torch.stack([short, long])
+
+
+def disturbance(like: Tensor) -> Tensor:
+    """Return a large change [w] for states [..., w]. It differs by feature, so that normalisation cannot undo it."""
+    return torch.linspace(-10, 10, like.shape[-1], device=like.device)
+
+
 def _treats_samples_alone(layer: nn.Module) -> bool:
-    forward = vars(layer).get("forward", type(layer).forward)
+    """Return whether a layer is known to compute a sample's output without the other samples or the batch's width."""
+    forward = vars(layer).get("forward", type(layer).forward)  # the user may have replaced it on this instance
     packages = {(getattr(code, "__module__", None) or "").partition(".")[0] for code in (type(layer), forward)}
     if not packages <= KNOWN_PACKAGES or isinstance(layer, nn.modules.batchnorm._BatchNorm):
         return False
     settings: dict[str, Any] = getattr(vars(layer).get("config"), "__dict__", {})
+    # The experts of a mixture, and the loss that balances them, are shared by the tokens of a batch.
     is_mixture = any("router" in key or "aux_loss" in key for key in settings)
     # These choose their position encoding or their attention by the width of the batch.
     scaling = str(settings.get("rope_parameters"))
@@ -56,7 +93,7 @@ def _treats_samples_alone(layer: nn.Module) -> bool:
 
 
 def _passes_trial(module: nn.Module, x: Tensor) -> bool:
-    batch = _short_and_long(module, x)
+    batch = short_and_long_text(module, x)
     try:
         with torch.no_grad(), isolated_rng(), evaluating(module):
             return _masks_padding(module, batch) and _ignores_width(module, batch)
@@ -67,7 +104,8 @@ def _passes_trial(module: nn.Module, x: Tensor) -> bool:
 
 def _masks_padding(module: nn.Module, batch: Tensor) -> bool:
     """Disturb the embedding of a padding token. If the model masks it, not a bit of the text's states changes."""
-    plain, disturbed = (_states_of_short_text(module, batch, disturbs) for disturbs in (False, True))
+    plain = _states_of_short_text(module, batch, disturbs=False)
+    disturbed = _states_of_short_text(module, batch, disturbs=True)
     return len(disturbed) == len(plain) > 0 and all(map(torch.equal, plain, disturbed, strict=True))
 
 
@@ -78,52 +116,58 @@ def _ignores_width(module: nn.Module, batch: Tensor) -> bool:
     return bool((alone - padded).norm() <= max(ROUNDING, 8 * epsilon) * alone.norm())
 
 
-def _short_and_long(module: nn.Module, x: Tensor) -> Tensor:
-    """Return two texts, of which the first has one token of padding. Both keep the special tokens at their ends."""
-    padding = vars(module)["padding"]
-    lengths = text_lengths(x, padding)
-    text, last = x[int(lengths.argmax())], int(lengths.max()) - 1
-    further = [1] * (2 if vars(module).get("ends") else 1)  # the first padding token may end the text
-    places = torch.tensor([[0, 1, last - 1, last, *further], [0, 1, *further, last - 1, last]]).clamp(0, last)
-    batch = text[..., places.to(x.device)].movedim(-2, 0).contiguous()
-    (batch[0, 0] if x.dim() == 3 else batch[0])[SHORT:] = padding
-    return batch
-
-
 def _states_of_short_text(module: nn.Module, batch: Tensor, disturbs: bool) -> list[Tensor]:
-    """List what the linear layers make of the first text's tokens, and its outputs; nothing without an embedding."""
-    states, embeddings = [], []
+    """List what each linear layer, and then the module, makes of the short text's tokens without its padding.
 
-    def watch(layer: nn.Module, inputs: object, vectors: Tensor) -> Tensor:
-        if vectors.dim() != 3 or len(vectors) != len(batch):
-            return vectors
-        if isinstance(layer, nn.Linear):
+    With `disturbs`, the embedding of its last padding token is changed. The list is empty if no embedding was seen.
+    """
+    states: list[Tensor] = []
+    has_embedded = False
+
+    def is_per_token(vectors: Tensor) -> bool:
+        return vectors.dim() == 3 and len(vectors) == len(batch)  # [texts, tokens, features]
+
+    def record(layer: nn.Module, inputs: object, vectors: Tensor) -> None:
+        if is_per_token(vectors):
             states.append(vectors[0, :SHORT].clone())
+
+    def disturb_padding(layer: nn.Module, inputs: object, vectors: Tensor) -> Tensor:
+        nonlocal has_embedded
+        if not is_per_token(vectors):
             return vectors
-        embeddings.append(layer)
+        has_embedded = True
         vectors = vectors.clone()
-        vectors[0, -1] += disturbs * torch.linspace(-10, 10, vectors.shape[2], device=vectors.device)
+        if disturbs:
+            vectors[0, -1] += disturbance(vectors)
         return vectors
 
     with ExitStack() as hooks:
         for layer in module.modules():
-            if isinstance(layer, nn.Embedding | nn.Linear):
-                hooks.enter_context(layer.register_forward_hook(watch))
-        outputs = module(batch)[0]
-    return [*states, outputs[:SHORT] if outputs.dim() == 2 else outputs] if embeddings else []
+            if isinstance(layer, nn.Linear):
+                hooks.enter_context(layer.register_forward_hook(record))
+            elif isinstance(layer, nn.Embedding):
+                hooks.enter_context(layer.register_forward_hook(disturb_padding))
+        outputs = module(batch)
+    return [*states, _of_short_text(outputs)] if has_embedded else []
 
 
 def _features_of_short_text(module: nn.Module, batch: Tensor) -> Tensor:
-    """Return what the last linear layer reads of the first text. Its few outputs may be too near zero to compare."""
+    """Return what the last linear layer reads of the short text. Its few outputs may be too near zero to compare."""
     features = []
 
-    def watch(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-        if len(inputs[0]) == len(batch):
-            features.append(inputs[0][0, :SHORT] if inputs[0].dim() == 3 else inputs[0][0])
+    def record(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        vectors = inputs[0]
+        if len(vectors) == len(batch):
+            features.append(_of_short_text(vectors))
 
     with ExitStack() as hooks:
         for layer in module.modules():
             if isinstance(layer, nn.Linear):
-                hooks.enter_context(layer.register_forward_pre_hook(watch))
+                hooks.enter_context(layer.register_forward_pre_hook(record))
         outputs: Tensor = module(batch)
     return (features[-1] if features else outputs[0]).float()
+
+
+def _of_short_text(values: Tensor) -> Tensor:
+    """Select the short text, which is the first, from values[texts, ...]; of [texts, tokens, w], without padding."""
+    return values[0, :SHORT] if values.dim() == 3 else values[0]

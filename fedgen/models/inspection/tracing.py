@@ -1,7 +1,5 @@
 """Traces which tensors of a forward pass follow from which parameters, with or without autograd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """The interface of compressors, and the packing of numbers into bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -13,7 +11,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
-from fedgen.machine.device import HOST, on_host
+from fedgen.machine.device import HOST, on_host, to_without_waiting
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams
@@ -32,7 +30,7 @@ class Coding:
             contractive rather than unbiased.
         memory: The sender's last result of `remember`; empty or zeros at first, and always empty in `decode`.
         purpose: The name of the message's random stream.
-        device: The device of the update, the memory and the result of `decode`.
+        device: The device of the update, the memory, the random numbers and the result of `decode`.
     """
 
     layout: Layout
@@ -46,11 +44,11 @@ class Coding:
 
     def uniform(self, size: int) -> Tensor:
         """Return float32[size] in (0, 1). Sender and receiver draw the same numbers."""
-        return self.streams.uniform(self.purpose, self.round, torch.tensor([self.client]), size)[0]
+        return self.streams.on(self.device).uniform(self.purpose, self.round, torch.tensor([self.client]), size)[0]
 
     def normal(self, size: int) -> Tensor:
         """Return standard normal float32[size]. Sender and receiver draw the same numbers."""
-        return self.streams.normal(self.purpose, self.round, torch.tensor([self.client]), size)[0]
+        return self.streams.on(self.device).normal(self.purpose, self.round, torch.tensor([self.client]), size)[0]
 
 
 class Compressor:
@@ -129,6 +127,30 @@ def unpack(data: bytes, count: int, bits: int) -> Array:
     flat = np.unpackbits(np.frombuffer(data, np.uint8), count=count * bits, bitorder="little")
     digits[:, :bits] = flat.reshape(count, bits)
     return np.packbits(digits, bitorder="little").view(_word(bits)).astype(np.int64)
+
+
+def pack_tensor(integers: Tensor, bits: int) -> bytes:
+    """Encode integers[count] as `pack` does. A GPU packs them itself, so that only the message leaves it."""
+    if integers.device == HOST:
+        return pack(integers.numpy(), bits)
+    digits = integers.new_zeros(8 * packed_bytes(len(integers), bits), dtype=torch.uint8)
+    for place in range(bits):
+        digits[place : len(integers) * bits : bits] = (integers >> place).bitwise_and_(1)
+    shifts = torch.arange(8, dtype=torch.uint8, device=integers.device)
+    return on_host(digits.view(-1, 8).bitwise_left_shift_(shifts).sum(1, dtype=torch.uint8)).numpy().tobytes()
+
+
+def unpack_tensor(data: bytes, count: int, bits: int, device: torch.device) -> Tensor:
+    """Decode the result of `pack` on a device, to uint8[count], or to int32 for more than 8 bits."""
+    dtype = torch.uint8 if bits <= 8 else torch.int32
+    if device == HOST:
+        return torch.from_numpy(unpack(data, count, bits)).to(dtype)
+    message = to_without_waiting(torch.frombuffer(bytearray(data), dtype=torch.uint8), device)
+    digits = (message[:, None] >> torch.arange(8, dtype=torch.uint8, device=device)).bitwise_and_(1).flatten()
+    integers = torch.zeros(count, dtype=dtype, device=device)
+    for place in range(bits):
+        integers.add_(digits[place : count * bits : bits], alpha=2**place)
+    return integers
 
 
 def _pack_bytes(integers: Array, bits: int) -> bytes:

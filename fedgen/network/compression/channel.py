@@ -1,7 +1,5 @@
 """The channel, which encodes the rows of a block as messages and decodes them as their receiver does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 

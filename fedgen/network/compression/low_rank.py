@@ -1,7 +1,5 @@
 """PowerSGD: low-rank approximation of the weight matrices of an update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import prod
 from typing import Annotated, ClassVar

@@ -1,7 +1,5 @@
 """Quantisation: every coordinate of an update is sent with few bits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
@@ -12,17 +10,17 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from fedgen.basics.classification import Classification
-from fedgen.machine.device import HOST, on_host
+from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.network.compression.base import (
     Coding,
     Compressor,
     Feedback,
     as_floats,
     floats,
-    pack,
+    pack_tensor,
     packed_bytes,
     split,
-    unpack,
+    unpack_tensor,
 )
 from fedgen.registry import register
 from fedgen.wire import Malformed
@@ -60,20 +58,20 @@ class Qsgd(Compressor):
         else:
             norms = buckets.norm(dim=1)
         buckets.mul_(self.levels).div_(torch.where(norms > 0, norms, 1)[:, None])
-        levels = values.add_(coding.uniform(size).to(values.device)).floor_().float().copysign_(update)
+        levels = values.add_(coding.uniform(size)).floor_().float().copysign_(update)
         codes = levels.add_(self.levels).to(torch.uint8 if self.levels < 128 else torch.int32)
-        return floats(norms) + pack(on_host(codes).numpy(), (2 * self.levels).bit_length())
+        return floats(norms) + pack_tensor(codes, (2 * self.levels).bit_length())
 
     def decode(self, message: bytes, coding: Coding) -> Tensor:
         size, bits = coding.layout.size, (2 * self.levels).bit_length()
         norms, codes = split(message, [4 * -(-size // self.bucket), packed_bytes(size, bits)])
-        numbers = unpack(codes, size, bits).astype(np.uint8 if bits <= 8 else np.int32)
+        numbers = unpack_tensor(codes, size, bits, coding.device)
         if int(numbers.max()) > 2 * self.levels:
             raise Malformed(f"message has a level above {self.levels}")
-        levels = self._to_buckets(torch.from_numpy(numbers).to(coding.device)).sub_(self.levels)
+        levels = self._to_buckets(numbers).sub_(self.levels)
         ratio = min(self.bucket, size) ** 0.5 / self.levels
         divisor = self.levels * (1 + min(ratio**2, ratio) if coding.feedback else 1)
-        scales = torch.from_numpy(as_floats(norms)).to(coding.device).double()
+        scales = to_device_of(as_floats(norms), levels).double()
         return levels.div_(divisor).mul_(scales[:, None]).view(-1)[:size].float()
 
     def _to_buckets(self, values: Tensor) -> Tensor:

@@ -1,8 +1,6 @@
 """Sparsification: only some coordinates of an update are sent."""
 
-from __future__ import annotations
-
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -25,6 +23,7 @@ from fedgen.network.compression.base import (
 )
 from fedgen.parameters import Array
 from fedgen.registry import register
+from fedgen.streams import MIN_DEVICE_WORDS
 from fedgen.wire import Malformed
 
 Fraction = Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates that are sent")]
@@ -35,21 +34,20 @@ def count_kept(fraction: float, size: int) -> int:
     return max(1, int(fraction * size + 0.5))
 
 
-def largest(values: Tensor, count: int) -> Array:
-    """Return the ascending indices of the `count` largest values. Among equal values, the first ones are taken."""
+def largest(values: Tensor, count: int) -> Tensor:
+    """Return the ascending indices of the `count` largest values, on their device. Ties go to the first ones."""
     if values.device != HOST:
-        indices: Array = on_host(values.argsort(descending=True, stable=True)[:count].sort().values).numpy()
-        return indices
+        return values.argsort(descending=True, stable=True)[:count].sort().values
     array = values.numpy()
     threshold = np.partition(array, -count)[-count]
     chosen = array > threshold
     chosen[np.flatnonzero(array == threshold)[: count - int(chosen.sum())]] = True
-    return np.flatnonzero(chosen)
+    return torch.from_numpy(np.flatnonzero(chosen))
 
 
-def scatter_values(indices: Array, values: Array, coding: Coding) -> Tensor:
+def scatter_values(indices: Tensor, values: Array, coding: Coding) -> Tensor:
     update = torch.zeros(coding.layout.size, device=coding.device)
-    place_rows(update, torch.from_numpy(indices), torch.from_numpy(values))
+    place_rows(update, indices, torch.from_numpy(values))
     return update
 
 
@@ -73,7 +71,7 @@ class TopK(Compressor):
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         size = len(update)
         count, bits = count_kept(self.fraction, size), max(1, (size - 1).bit_length())
-        indices = largest(update.abs(), count)
+        indices = on_host(largest(update.abs(), count)).numpy()
         where = pack(indices, bits) if count * bits <= size else pack(np.bincount(indices, minlength=size), 1)
         return floats(rows_at(update, torch.from_numpy(indices))) + where
 
@@ -84,7 +82,7 @@ class TopK(Compressor):
         indices = unpack(where, count, bits) if count * bits <= size else np.flatnonzero(unpack(where, size, 1))
         if len(indices) != count or indices.max() >= size:
             raise Malformed(f"message does not have {count} indices below {size}")
-        return scatter_values(indices, as_floats(values), coding)
+        return scatter_values(torch.from_numpy(indices), as_floats(values), coding)
 
 
 @register("compression", "random_k")
@@ -105,12 +103,15 @@ class RandomK(Compressor):
     classification = Classification("simulation", free=("fraction", "error_feedback"))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
-        return floats(rows_at(update, torch.from_numpy(self._indices(coding))))
+        return floats(rows_at(update, self._indices(coding)))
 
     def decode(self, message: bytes, coding: Coding) -> Tensor:
         size, indices = coding.layout.size, self._indices(coding)
         update = scatter_values(indices, as_floats(*split(message, [4 * len(indices)])), coding)
         return update if coding.feedback else update * (size / len(indices))
 
-    def _indices(self, coding: Coding) -> Array:
-        return largest(coding.uniform(coding.layout.size), count_kept(self.fraction, coding.layout.size))
+    def _indices(self, coding: Coding) -> Tensor:
+        size = coding.layout.size
+        if size < MIN_DEVICE_WORDS:  # the host draws so few numbers, and the indices are less to upload
+            coding = replace(coding, device=HOST)
+        return largest(coding.uniform(size), count_kept(self.fraction, size))

@@ -1,7 +1,5 @@
 """The times at which simulated clients are online. They repeat with a period, such as a day."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Participants that leave for some rounds, or join late."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """The simulated devices of all clients: how long their work takes. `availability.py` says when they are online."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,9 +10,9 @@ from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.data.device_trace import KEY, PROPERTIES, DeviceTrace, out_of_range, read_trace
 from fedgen.errors import SettingError
-from fedgen.files.folders import data_folder, locate
+from fedgen.files.folders import locate
 from fedgen.network.scheduling.availability import Windows, draw_windows, windows_of_trace
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, data_folder_of
 from fedgen.settings.sections import VirtualTimeSection
 from fedgen.streams import Streams
 
@@ -55,7 +53,7 @@ class Devices:
         clients = len(steps)
         trace = DeviceTrace({})
         if section.trace is not None:
-            path = locate(data_folder(experiment.runtime.data_dir), section.trace, KEY)
+            path = locate(data_folder_of(experiment), section.trace, KEY)
             trace = read_trace(path, clients, names, section.availability_period_s, section.trace_start_s)
         properties = {**trace.properties, **_draw_properties(section, trace, clients, streams)}
 

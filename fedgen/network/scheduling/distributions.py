@@ -1,7 +1,5 @@
 """Distributions from which each client draws a property of its device, such as its speed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Protocol
 

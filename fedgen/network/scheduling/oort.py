@@ -1,7 +1,5 @@
 """Oort: client selection by statistical utility and speed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import log
 from typing import Annotated, ClassVar

@@ -1,7 +1,5 @@
 """Client selection: its interface, and the schemes that keep no memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar

@@ -1,7 +1,5 @@
 """Base classes of topologies."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A topology that the user gives in Python: a networkx graph, a mixing matrix, or a function of the round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from inspect import isclass

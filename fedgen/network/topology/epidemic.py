@@ -1,7 +1,5 @@
 """Epidemic: every round each peer contacts a few random peers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Exponential graphs: directed, with diameter log2 N."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A drawn graph as one sparse matrix, and the weights with which its peers mix what they receive."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, replace
 from functools import cached_property

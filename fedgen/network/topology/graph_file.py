@@ -1,7 +1,5 @@
 """A graph from a file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Decides which client each node of a user's graph stands for."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Sequence
 from numbers import Real

@@ -1,7 +1,5 @@
 """Graphs that are drawn: k-regular, small world, scale-free, Erdos-Renyi; each may be resampled every few rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated

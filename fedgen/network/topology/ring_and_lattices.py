@@ -1,7 +1,5 @@
 """Regular shapes: ring, line, star, torus, complete graph."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isqrt
 

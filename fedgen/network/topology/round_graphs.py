@@ -1,7 +1,5 @@
 """The graph and the mixing weights of each round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

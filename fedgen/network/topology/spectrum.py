@@ -1,7 +1,5 @@
 """The mixing speed of a graph: |lambda_2|, the spectral gap and the effective number of neighbours."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 

@@ -5,8 +5,6 @@ Under the method `flower`, `model.name` must build the app's network, which fedg
 no evaluate messages, and discards changes to buffers that are not statistics.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The placeholder for the data that a Flower app loads itself."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

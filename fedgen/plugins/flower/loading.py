@@ -1,7 +1,5 @@
 """Imports the components of a Flower app, and inspects their source."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re
@@ -89,9 +87,12 @@ def _own_modules() -> Iterator[str]:
 
 def unmentioned_keys(keys: Iterable[str], path: str) -> list[str]:
     """Return the config keys that the user's imported code does not mention outside a ServerApp's main function."""
+    module = path.partition(":")[0]
+    if module not in sys.modules:  # the app is given as an object, whose code may be anywhere
+        return []
     words: set[object] = set()
     nodes: list[ast.AST] = []
-    for name in {path.partition(":")[0], *_own_modules()}:
+    for name in {module, *_own_modules()}:
         with suppress(OSError, TypeError):  # no source
             nodes.append(ast.parse(inspect.getsource(sys.modules[name])))
     if not nodes:

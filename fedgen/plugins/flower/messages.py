@@ -1,7 +1,5 @@
 """Calls a Flower `ClientApp` in this process, and reads and converts its messages. It opens no connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from io import BytesIO

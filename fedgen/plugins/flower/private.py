@@ -1,7 +1,5 @@
 """The names of Flower that are not its public API, and the hooks through which a ServerApp is observed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial, wraps

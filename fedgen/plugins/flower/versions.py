@@ -1,7 +1,5 @@
 """The version of flwr whose private names fedgen is tested with, for apps and for sites."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The cross-silo commands: `fedgen sites` at the server, and `fedgen site` at a site."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable
@@ -67,6 +65,7 @@ def add_site_commands(add: Add) -> None:
     model = _add_subcommand(site, "model", _site_model, "write the newest model of this site, as `fedgen export` does")
     model.add_argument("file", metavar="FILE", help="the site file")
     model.add_argument("--out", metavar="FOLDER", required=True, help="a new folder, for `fedgen predict` or torch")
+    model.add_argument("--with-rare-categories", action="store_true", help="write it although it names rare categories")
     accept = _add_subcommand(site, "accept", _site_accept, "allow an experiment that was offered")
     accept.add_argument("file", metavar="FILE", help="the site file")
     accept.add_argument("digest", metavar="EXPERIMENT", help="its digest, as the site's log shows it")
@@ -224,7 +223,7 @@ def _site_model(parsed: argparse.Namespace) -> int:
     from fedgen.server.store.file_names import CARD
 
     site = _site(parsed)
-    folder = export_own_model(site, Path(parsed.out))
+    folder = export_own_model(site, Path(parsed.out), parsed.with_rare_categories)
     common = site.states.common_model()
     training = read_json(folder / CARD)["training"]
     print(

@@ -1,7 +1,5 @@
 """The placeholder data set of a cross-silo deployment, whose samples stay at the sites."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

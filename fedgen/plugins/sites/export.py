@@ -1,9 +1,9 @@
 """Exports the model that a site holds."""
 
-from __future__ import annotations
-
 import re
+from collections import Counter
 from dataclasses import asdict
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -19,10 +19,11 @@ from fedgen.federation.model.stored_module import module_with
 from fedgen.files.folders import data_folder
 from fedgen.parameters import Tensors
 from fedgen.plugins.sites.client.joined import START
-from fedgen.plugins.sites.client.offer import RunManifest, parse_offer
+from fedgen.plugins.sites.client.offer import Offer, RunManifest, parse_offer
 from fedgen.plugins.sites.client.peer import PeerState
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.sites.client.states import round_of
+from fedgen.plugins.sites.rare_categories import check_no_rare_categories
 from fedgen.server.exports.export_model import (
     NOTICE,
     NOTICE_OF_NOISE,
@@ -32,17 +33,19 @@ from fedgen.server.exports.export_model import (
     write_model,
 )
 from fedgen.server.exports.private_card import public_metrics
+from fedgen.server.exports.rare_categories import category_rows
 from fedgen.server.run.resuming.run_record import own_models_have_noise
 from fedgen.server.run.trained.trained_model import TrainedModel, with_settings
 from fedgen.server.store.privacy_guarantee import COMMON, spent_in, total_epsilon
 from fedgen.server.store.privacy_guarantee import OWN as OWN_MODELS
+from fedgen.settings.experiment import Experiment
 
 WHO_HAS_A_MODEL = (
     "gossip peers have one, as do clients of personalised methods, and all sites once a server has distributed one"
 )
 
 
-def export_own_model(site: Site, folder: Path) -> Path:
+def export_own_model(site: Site, folder: Path, with_rare_categories: bool = False) -> Path:
     """Export a site's newest model: the global one that the server has distributed, or its own peer or personal one."""
     check_new_folder(folder)
 
@@ -57,6 +60,8 @@ def export_own_model(site: Site, folder: Path) -> Path:
         assert newest is not None
         manifest, token = newest
     experiment = parse_offer(manifest.offer, site.file)
+    if not with_rare_categories:
+        check_no_rare_categories(manifest.offer, partial(_count_categories, site, manifest.offer, experiment))
     preparation = manifest.offer.reading
     components = Components(experiment, preparation.example_data, torch.tensor(manifest.counts), None)
 
@@ -102,6 +107,11 @@ def export_own_model(site: Site, folder: Path) -> Path:
         "training": training,
     }
     return write_model(folder, trained, (files, described), origin, manifest.offer.columns)
+
+
+def _count_categories(site: Site, offer: Offer, experiment: Experiment) -> Counter[tuple[str, str]]:
+    dataset = site.samples_for(offer, experiment).dataset
+    return category_rows(dataset, dataset.x)
 
 
 def _learned_from(manifest: RunManifest) -> dict[str, Json]:

@@ -1,7 +1,5 @@
 """The Adult census data set: income above 50,000 dollars in 1994."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Federated analytics: one statistical query over the rows of all participants."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts features back to the cells of a table's columns."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Numbers the clients of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

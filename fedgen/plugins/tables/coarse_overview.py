@@ -1,7 +1,5 @@
 """The overview of a table that a report may show: rounded ranges, and no rare category."""
 
-from __future__ import annotations
-
 from math import ceil, floor
 
 from fedgen.basics.arrays import Array

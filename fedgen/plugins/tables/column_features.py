@@ -1,7 +1,5 @@
 """Encodes the cells of declared or inferred columns as features."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace

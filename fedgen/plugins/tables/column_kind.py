@@ -1,7 +1,5 @@
 """The interface of column types: recognising cells, encoding them as features, and decoding them."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

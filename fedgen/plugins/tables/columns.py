@@ -1,7 +1,5 @@
 """The column types. To add one, define its class here and list it in `KINDS`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Formulas that compute a column of a table from others: `total = quantity * price`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -45,10 +43,10 @@ class Formula:
         return cls(tuple(_Parser(text).whole().items()))
 
     @classmethod
-    def sum_of(cls, factors: Mapping[str, float], constant: float = 0.0) -> Formula:
-        """Build a linear combination of columns plus a constant."""
+    def sum_of(cls, factors: Mapping[str, float]) -> Formula:
+        """Build a linear combination of columns."""
         terms: dict[Powers, float] = {((name, 1),): factor for name, factor in factors.items()}
-        return cls((*terms.items(), *([((), constant)] if constant else [])))
+        return cls(tuple(terms.items()))
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -1,7 +1,5 @@
 """Parses times of day and durations into hours."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

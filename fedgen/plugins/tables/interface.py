@@ -1,7 +1,5 @@
 """The functions of this package that the rest of fedgen uses, through `registry.tables()`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

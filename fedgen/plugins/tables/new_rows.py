@@ -3,8 +3,6 @@
 Exported models carry this code, so it and its imports may use only the standard library.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

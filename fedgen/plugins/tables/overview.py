@@ -1,7 +1,5 @@
 """Summarises how a table was read, with one line per column."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Constraints on the rows of a table, such as `when relationship = "Husband" then sex = "Male"`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The schema of a table: how its columns map to features, for reading and for writing samples."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import nan, sqrt
@@ -262,8 +260,8 @@ def _texts(record: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(map(str, record.get("categories", ())))
 
 
-def _count_phrase(number: int, one: str, more: str = "") -> str:
-    return f"{number:,} {one if number == 1 else more or one + 's'}"
+def _count_phrase(number: int, one: str) -> str:
+    return f"{number:,} {one if number == 1 else one + 's'}"
 
 
 Missing = Literal["refuse", "drop", "category", "mean", "median", "mark"]

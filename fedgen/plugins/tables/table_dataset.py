@@ -1,7 +1,5 @@
 """Converts the rows of a table to the tensors of a data set, whether its schema is declared or inferred."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts new rows of a table to samples, using the schema from training."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,6 +11,7 @@ import numpy as np
 
 from fedgen.basics.json_records import to_json
 from fedgen.basics.json_types import Json
+from fedgen.basics.new_data import reading_new_data
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, require_input, row_numbers
 from fedgen.data.round_ranges import round_bounds
@@ -66,7 +65,9 @@ class TableInputReader(TableForm, InputReader):
     def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         """Yield all rows of a file, with their labels, as one block. An invalid cell raises SettingError."""
         errors = ErrorCollector()
-        rows = read_table(self._existing(path), not self.every, errors, every_row=self.every_row, version=self.reading)
+        path = self._existing(path)
+        with reading_new_data(False):  # as in `table_blocks`
+            rows = read_table(path, not self.every, errors, every_row=self.every_row, version=self.reading)
         table = samples_of(rows, READERS[self.reading], self.every_row)
         samples, _ = errors.also(partial(self.samples, table, False, labelled=True))
         yield samples

@@ -1,7 +1,5 @@
 """Normalises a table before its columns are read: the characters of its cells, and two-digit years."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from unicodedata import is_normalized, normalize

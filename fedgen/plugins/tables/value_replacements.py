@@ -1,7 +1,5 @@
 """Value replacements: different spellings of one value, and codes for a missing value."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping

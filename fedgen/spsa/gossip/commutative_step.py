@@ -7,8 +7,6 @@ The weights [k, d] are those of k replicas. A *table* has a replica's change of 
 random bits. The grid's *limit* is `HALF_WIDTH` units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

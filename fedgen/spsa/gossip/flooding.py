@@ -13,8 +13,6 @@ Byzantine origin has signed both for the same step. A peer's relation to a messa
 - It has *applied* the messages that its weights contain. `Moves` take it from these to those that it counts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from math import ceil
 

@@ -9,8 +9,6 @@ messages through the simulated network. A `Flood` (`flooding.py`) holds the m me
 - `sent` and `arrived` are the bytes on the network since the run began.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -4,8 +4,6 @@
 forwards, so that its neighbours drop them. An *equivocating* peer signs two conflicting messages for one step.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import ceil
 

@@ -1,7 +1,5 @@
 """What a run of SPSA without a server reports at its end: the traffic of every link, and weights near the limit."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

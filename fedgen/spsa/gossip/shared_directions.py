@@ -7,8 +7,6 @@ one. Both moves are whole units of the weights' grid, so peers with the same set
 There are N peers and m messages in flight. Each message has the derivatives along the s directions of its round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

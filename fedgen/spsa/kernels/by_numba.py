@@ -1,7 +1,7 @@
 """Adds directions to the weights with numba, at memory bandwidth for one direction and at half of it for eight.
 
 Each kernel computes weight = clamp(weight + table[index], -limit, limit), where the index consists of the weight's
-random bits, and the table has the change for each index. `by_torch` explains the random generator Philox, and its
+random bits, and the table has the change for each index. `fedgen.machine.philox` explains the random generator, its
 counter and key. One Philox block is four words of 32 bits: the signs of 128 weights, or the bytes of 16.
 
 The weights are processed in *chunks* of `BLOCKS` blocks. The loops use these indices: b for a block of the chunk, q for
@@ -11,8 +11,6 @@ bits 8 k to 8 k + 7.
 
 All compiled code stays in this file, because numba's cache ignores changes to other files.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any, cast

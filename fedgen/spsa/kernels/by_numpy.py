@@ -4,8 +4,6 @@ Each of k directions is a stream of random 32-bit *words*, which gives every wei
 the weight's change from a table; see `directions.add_signs` and `directions.add_bytes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil
 

@@ -1,9 +1,7 @@
 """Adds directions to the weights on a GPU, with one Triton kernel that reads and writes each weight once.
 
-`by_torch` explains Philox, and its counter, key and blocks.
+`fedgen.machine.philox` explains Philox, and its counter, key and blocks.
 """
-
-from __future__ import annotations
 
 import numpy as np
 import torch

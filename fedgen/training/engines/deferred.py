@@ -5,8 +5,6 @@ answers x without them: x W^T - lr sum_s (x x_s^T) g_s, small products in place 
 share the start row, x W^T is one product for all of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -1,9 +1,8 @@
 """Helpers for engines that train all clients of a block step by step together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -15,6 +14,7 @@ from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array
 from fedgen.training.engine_interface import Task, Trained
 from fedgen.training.loader import lockstep_batches
+from fedgen.training.stepper import Stepper
 
 StepGradients = Callable[["LockstepStep"], Tensor]
 """Writes step.gradients[k, p] of the mean loss of each client; returns the sums of losses[k]."""
@@ -79,12 +79,9 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     if task.model.layout.statistics or task.buffers:
         raise SettingError("training.engine: a module that training changes needs 'sequential' or 'reference'")
     order = longest_first(task.batches.sizes)
-    common = task.start.stride(0) == 0 or len(task.start) == 1
-    start = task.start if common else reorder(task.start, order)
-    control = None if task.adjustment.control is None else reorder(task.adjustment.control, order)
-    rows = start.clone(memory_format=torch.contiguous_format)
-    gradients = [start.new_empty(len(start), optimizer_step.size) for optimizer_step in task.optimizer_steps]
-    state = {name: reorder(value, order).clone() for name, value in task.optimizer_state.items()}
+    stepper = Stepper(task, partial(reorder, order=order))
+    rows = stepper.start.clone(memory_format=torch.contiguous_format)
+    gradients = [rows.new_empty(len(rows), optimizer_step.size) for optimizer_step in task.optimizer_steps]
     sizes = task.batches.sizes if order is None else task.batches.sizes[order]
     counts = to_device_of(sizes, rows)  # once, as a GPU waits for every copy
     generators = _generators(task, order)
@@ -104,23 +101,19 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
                 y=y,
                 sizes=step_sizes,
                 counts=counts[:active, number],
-                common=common and number == place == 0,
+                common=task.has_common_start and number == place == 0,
                 drawn=draws.take(optimizer_step.objective, step_sizes.tolist(), width).to(x.device),
                 generators=generators[:active],
             )
             total[:active, place].add_(gradients_of[place](step))
-            trained = step.rows[:, optimizer_step.objective.columns]
-            added = None if control is None else control[:active, optimizer_step.objective.columns]
-            task.adjustment.apply(step.gradients, trained, start[:active, optimizer_step.objective.columns], added)
-            moments = {name: value[:active] for name, value in optimizer_step.extract_state(state).items()}
-            optimizer_step.apply(trained, step.gradients, moments, task.without_gradient(task.model.reach.unused))
+            stepper.step(optimizer_step, slice(active), step.rows, step.gradients, task.model.reach.unused)
 
     seen = np.stack([optimizer_step.count_samples(sizes) for optimizer_step in task.optimizer_steps], axis=1)
     losses = total / to_device_of(seen, total)
     if order is None:
-        return Trained(rows, losses, state, task.batches.steps)
+        return Trained(rows, losses, stepper.state, task.batches.steps)
     back = to_device_of(order.argsort(), rows)
-    state = {name: reorder(value, order.argsort()) for name, value in state.items()}
+    state = {name: reorder(value, order.argsort()) for name, value in stepper.state.items()}
     return Trained(rows[back], losses[back], state, task.batches.steps)
 
 

@@ -1,7 +1,5 @@
 """The native engine: all steps of a client of a multilayer perceptron in C, while its weights are in the cache."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The planar engine, which keeps images channels-first for networks with GroupNorm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Finds the tensors that the gradient of a loss reaches, from its autograd graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from inspect import getclosurevars, isclass, isfunction, ismethod, ismodule

@@ -1,7 +1,5 @@
 """The reference engine: one client after another, one torch module, torch's own optimiser."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import dataclass
 

@@ -4,30 +4,29 @@ A model has one or more objectives, each with its own optimiser step per minibat
 The `Workspace` is the one module into which each client's model, a flat row, is loaded in turn.
 """
 
-from __future__ import annotations
-
-from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, constant
 from fedgen.machine.fast_layers import fast_layers
-from fedgen.machine.host_copies import select
+from fedgen.machine.host_copies import readable, select
 from fedgen.machine.random_generator import isolated_rng
-from fedgen.models.base.length_groups import length_groups
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.models.tensor_kinds import tensor_of
-from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.training.batches import count_passes
-from fedgen.training.engine_interface import OptimizerStep, Task, Trained
+from fedgen.training.engine_interface import Task, Trained
+from fedgen.training.engines.graph_workspace import MOST_PARAMETERS, GraphWorkspace
 from fedgen.training.engines.workspace import Workspace
 from fedgen.training.loader import client_batches
+from fedgen.training.passes import Pass, plain_pass, text_passes
+from fedgen.training.stepper import Stepper
 
 
 @register("engine", "sequential")
@@ -49,23 +48,23 @@ class Sequential:
 
     def train(self, task: Task) -> Trained:
         rows = task.start.new_empty(task.start.shape)
-        optimizer_state = {name: value.clone() for name, value in task.optimizer_state.items()}
+        stepper = Stepper(task)
         buffers = {name: value.clone(memory_format=torch.contiguous_format) for name, value in task.buffers.items()}
         losses = []
-        workspace = Workspace(task.model)
+        has_graphs = task.model.device != HOST and task.model.parameters.size <= MOST_PARAMETERS
+        workspace = (GraphWorkspace if has_graphs else Workspace)(task.model, task.graphs)
         with isolated_rng(), workspace.guard:
             for client in range(len(rows)):
                 workspace.load_client(task.start[client], {name: value[client] for name, value in buffers.items()})
-                client_optimizer_state = {name: value[client : client + 1] for name, value in optimizer_state.items()}
                 with fast_layers(workspace.module), workspace.sparse_embeddings():
-                    losses.append(self._train_client(task, client, workspace, client_optimizer_state))
+                    losses.append(self._train_client(task, client, workspace, stepper))
                 rows[client] = workspace.finish_client()
                 for name, value in buffers.items():  # the module may have replaced a buffer instead of changing it
                     value[client] = tensor_of(workspace.module, name).detach()
         return Trained(
             rows=rows,
             losses=torch.stack(losses),
-            optimizer_state=optimizer_state,
+            optimizer_state=stepper.state,
             steps=task.batches.steps,
             buffers=buffers,
         )
@@ -74,7 +73,7 @@ class Sequential:
         """Convert x[s, ...] to its memory format. A GPU stays channels-first, to avoid transposing gradients."""
         return model.arrange(x) if model.device == HOST else x
 
-    def _train_client(self, task: Task, client: int, workspace: Workspace, optimizer_state: Tensors) -> Tensor:
+    def _train_client(self, task: Task, client: int, workspace: Workspace, stepper: Stepper) -> Tensor:
         """Take all steps of the client that the workspace holds. Return its row of `Trained.losses`."""
         task.seed(client)
         random_inputs = task.make_draws([client])
@@ -83,7 +82,7 @@ class Sequential:
         losses: list[list[Tensor]] = [[] for _ in task.optimizer_steps]
         workspace.train_only(trained_names[0])
 
-        batches = client_batches(task.samples, task.batches, client, with_copies=task.model.reads_lengths)
+        batches = client_batches(task.samples, task.batches, client, with_copies=task.model.reads_batches_on_host)
         for batch_number, (x, y) in enumerate(batches):
             x = self.arrange(task.model, x)
             for index, optimizer_step in enumerate(task.optimizer_steps):
@@ -94,7 +93,12 @@ class Sequential:
                 # The objective's random inputs for this batch, such as the noise of a generator.
                 noise = random_inputs.take(optimizer_step.objective, [len(y)], len(y))[0].to(y.device)
                 losses[index] += _backward(task, workspace, optimizer_step.objective, x, y, noise)
-                _take_step(task, client, workspace, optimizer_step, trained_names[index], optimizer_state)
+                if task.is_plain_sgd(optimizer_step):
+                    workspace.take_sgd_step(optimizer_step.optimizer.lr, trained_names[index])
+                else:
+                    gradient = workspace.flatten_gradients(trained_names[index])[:, optimizer_step.objective.columns]
+                    own = slice(client, client + 1)
+                    stepper.step(optimizer_step, own, workspace.row, gradient, workspace.without_gradient)
                 workspace.clear_gradients()
 
         mean_losses = []
@@ -113,58 +117,37 @@ def _backward(
     task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor, noise: Tensor
 ) -> list[Tensor]:
     """Accumulate the gradient of the batch's mean loss. Return the samples' losses, by pass."""
-    passes = list(_split(task, workspace, objective, x, y))
-    sample_weights = objective.shares(y)
-    if len(passes) == 1:
-        ((_, x, y),) = passes
-        losses = weight_losses(objective.losses(workspace.module, x, y, noise), sample_weights)
+
+    def compute(x: Tensor, y: Tensor, noise: Tensor, weights: Tensor | None, batch_size: Tensor | int | None) -> Tensor:
+        """Differentiate the mean of the weighted losses, or their sum divided by the `batch_size`."""
+        losses = weight_losses(objective.losses(workspace.module, x, y, noise), weights)
         trained_losses = losses[:, 0] if objective.scalars else losses  # further columns are only reported
-        workspace.backward(trained_losses.mean())
-        return [losses.detach()]
-    all_losses = []
-    for rows, x_part, y_part in passes:
-        weights = None if sample_weights is None else select(sample_weights, rows)
-        losses = weight_losses(objective.losses(workspace.module, x_part, y_part, select(noise, rows)), weights)
-        workspace.backward(losses.sum() / len(y))
-        all_losses.append(losses.detach())
-    return all_losses
+        workspace.backward(trained_losses.mean() if batch_size is None else losses.sum() / batch_size)
+        return losses.detach()
+
+    passes = _split(task, workspace, objective, x, y)
+    shares = objective.shares(readable(y))
+    batch_size: Tensor | int | None = None
+    if len(passes) > 1 or passes[0].may_be_padded:  # as a tensor, it leaves a graph valid for every size
+        batch_size = len(y) if y.device == HOST else constant((len(y),), y.device, torch.float32)[0]
+    elif y.device == HOST:  # the usual case, in which small steps notice every further call
+        return [compute(passes[0].x, passes[0].y, noise, shares, None)]
+    return [
+        workspace.add_gradient(objective, compute, part, select(noise, part.rows), part.weights(shares), batch_size)
+        for part in passes
+    ]
 
 
-def _split(
-    task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor
-) -> Iterator[tuple[Tensor | slice, Tensor, Tensor]]:
-    """Yield the rows and the samples of each pass: groups of texts of similar length, or else micro-batches."""
-    if task.model.ignores_padding and not objective.term:  # a further term may compare the samples of a batch
-        for group in length_groups(workspace.module, x, y, task.micro_batch_size):
-            yield group.rows, group.x, group.y
-        return
-    count = count_passes(len(y), task.micro_batch_size, task.model.smallest_batch)
-    first = 0
-    for x_part, y_part in [(x, y)] if count == 1 else zip(x.tensor_split(count), y.tensor_split(count), strict=True):
-        yield slice(first, first + len(y_part)), x_part, y_part
-        first += len(y_part)
-
-
-def _take_step(
-    task: Task,
-    client: int,
-    workspace: Workspace,
-    optimizer_step: OptimizerStep,
-    names: Collection[str],
-    optimizer_state: Tensors,
-) -> None:
-    """Step the parameters `names` along the gradients that the workspace holds."""
-    if task.is_plain_sgd(optimizer_step):
-        workspace.take_sgd_step(optimizer_step.optimizer.lr, names)
-        return
-    row = slice(client, client + 1)
-    columns = optimizer_step.objective.columns
-    weights = workspace.row[:, columns]
-    gradient = workspace.flatten_gradients(names)[:, columns]
-    control = None if task.adjustment.control is None else task.adjustment.control[row, columns]
-    task.adjustment.apply(gradient, weights, task.start[row, columns], control)
-    unused = task.without_gradient(workspace.without_gradient)
-    optimizer_step.apply(weights, gradient, optimizer_step.extract_state(optimizer_state), unused)
+def _split(task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor) -> list[Pass]:
+    """Return the passes of a batch: groups of texts of similar length, or else micro-batches."""
+    model, module = task.model, workspace.module
+    if model.ignores_padding and not objective.term:  # a further term may compare the samples of a batch
+        return text_passes(model, module, x, y, task.batch_size, task.micro_batch_size)
+    count = count_passes(len(y), task.micro_batch_size, model.smallest_batch)
+    if count == 1:
+        return [plain_pass(model, module, x, y)]
+    ends = accumulate(map(len, y.tensor_split(count)), initial=0)
+    return [plain_pass(model, module, x, y, slice(first, end)) for first, end in pairwise(ends)]
 
 
 def _sum_losses(losses: list[Tensor], like: Tensor) -> Tensor:

@@ -1,7 +1,5 @@
 """The stacked engine: every client of a block in one product a layer, with backward written by hand."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import ClassVar

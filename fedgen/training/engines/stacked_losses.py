@@ -1,7 +1,5 @@
 """Losses of the stacked engine: per-sample values and their gradient, for a whole block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Checks before a run whether a module can train in padded, stacked batches."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -5,11 +5,10 @@ step the row. A custom module may do things that break these views, such as assi
 a buffer. For a module that `is_checked`, the workspace detects this and copies the values back.
 """
 
-from __future__ import annotations
-
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
+from typing import ClassVar
 from weakref import WeakSet
 
 import torch
@@ -20,8 +19,11 @@ from fedgen.machine.device import HOST
 from fedgen.models.functional import TensorPlaces
 from fedgen.models.inspection.attributes import first_changed_attribute, memory_of
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
+from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.passes import Pass, run_pass
 
 LARGE_EMBEDDING = 1 << 20
 """The size from which an embedding's dense gradient costs more than a sparse one."""
@@ -41,17 +43,19 @@ class Workspace:
         guard: A context that checks, when it ends, that the module's frozen parameters are unchanged.
     """
 
-    def __init__(self, model: Model) -> None:
+    replays_passes: ClassVar[bool] = False
+
+    def __init__(self, model: Model, graphs: StepGraphs) -> None:
         self.model = model
+        self.graphs = graphs
         self.row = model.working_row[None]
         self._views = model.layout.view(self.row[0])
         self.guard = ExitStack()
         self._use_module(model.scratch, model.places)
 
     def _use_module(self, module: nn.Module, tensors: TensorPlaces) -> None:
-        if self.model.policy.is_checked:
-            self.guard.close()
-            self.guard.enter_context(self.model.guard_frozen("training", module))
+        self.guard.close()
+        self._is_guarded = False
         self.module = module
         self._module_tensors = tensors
         self.parameters = {name: tensors.parameters[name] for name in self.model.parameters.shapes}
@@ -71,15 +75,41 @@ class Workspace:
         self.row[0] = row
         # Some changing tensors, such as integer counters, are stored in the row in another form.
         converted = {name: form.loaded(self._views[name]) for name, form in model.changed.items()}
-        remaining = local_tensors | converted
-        for name, buffer in self._module_tensors.buffers():
-            value = remaining.pop(name, self._views.get(name))
-            buffer.data = model.constant(name).clone() if value is None else value
-        for name, value in remaining.items():  # frozen parameters that training changes
+        local_tensors = local_tensors | converted
+        buffers = dict(self._module_tensors.buffers())
+        constants = {name: model.constant(name) for name in buffers.keys() - local_tensors.keys() - self._views.keys()}
+        own_tensors = self._own_tensors(local_tensors, constants)
+        for name, buffer in buffers.items():
+            buffer.data = own_tensors.pop(name) if name in own_tensors else self._views[name]
+        for name, value in own_tensors.items():  # frozen parameters that training changes
             self.module.get_parameter(name).data = value
-        if model.policy.is_checked and not model.changing_attribute:
+        self._is_watched = False
+        if not self.replays_passes:
+            self._watch_module()
+
+    def _own_tensors(self, local_tensors: Tensors, constants: Tensors) -> Tensors:
+        """Return the memory, outside the row, of the tensors that the client's passes may change."""
+        return {name: value.clone() for name, value in constants.items()} | local_tensors
+
+    def _watch_module(self) -> None:
+        """Note what a custom module must not change, before its code first runs for a client. A graph runs none."""
+        if self._is_watched or not self.model.policy.is_checked:
+            return
+        self._is_watched = True
+        if not self._is_guarded:
+            self._is_guarded = True
+            self.guard.enter_context(self.model.guard_frozen("training", self.module))
+        if not self.model.changing_attribute:
             self._attributes_before = memory_of(self.module)
-            _CHANGED_MODULES.add(self.module)  # until `finish_client` shows otherwise
+            _CHANGED_MODULES.add(self.module)  # until `_check_attributes` shows otherwise
+
+    def _check_attributes(self) -> None:
+        """Let the next client use this module, unless the last one has changed an attribute of it."""
+        if self._is_watched and not self.model.changing_attribute:
+            if attribute := first_changed_attribute(self._attributes_before, memory_of(self.module)):
+                mark_used(CHANGED_ATTRIBUTE + attribute)  # the run notes it
+            else:
+                _CHANGED_MODULES.discard(self.module)
 
     def finish_client(self) -> Tensor:
         """Return the client's row[d], after checking that it holds everything that training has changed."""
@@ -88,19 +118,15 @@ class Workspace:
         model.check_views(self.parameters)
         if not model.policy.is_checked:
             return self.row[0]
-        model.check_buffers("training", self.module)
+        if self._is_watched:
+            model.check_buffers("training", self.module)
         for name in model.layout.of_statistics.shapes:
             tensor = tensor_of(self.module, name).detach()
             if name in model.changed:
                 self._views[name].copy_(model.changed[name].stored(tensor))
             elif tensor.data_ptr() != self._views[name].data_ptr():  # the module has replaced the buffer
                 self._views[name].copy_(tensor)
-        if not model.changing_attribute:
-            attribute = first_changed_attribute(self._attributes_before, memory_of(self.module))
-            if attribute:
-                mark_used(CHANGED_ATTRIBUTE + attribute)  # the run notes it
-            else:
-                _CHANGED_MODULES.discard(self.module)
+        self._check_attributes()
         return self.row[0]
 
     # A step
@@ -121,6 +147,17 @@ class Workspace:
     def train_only(self, names: Collection[str]) -> None:
         for name, parameter in self.parameters.items():
             parameter.requires_grad_(name in names)
+
+    def add_gradient(
+        self, objective: TrainingObjective, compute: Callable[..., Tensor], part: Pass, *more: object
+    ) -> Tensor:
+        """Return the losses of a pass's samples from `compute(part.x, part.y, *more)`, which calls `backward`."""
+        if self.model.device == HOST:
+            return compute(part.x, part.y, *more)
+        too_many = "it trains so many parameters that its kernels keep the GPU busy"
+        step = GraphStep(objective.name, self.module, obstacle=too_many)
+        (losses,) = run_pass(self.graphs, self.model, step, lambda *inputs: (compute(*inputs),), part, *more)
+        return losses[: part.samples]
 
     def backward(self, loss: Tensor) -> None:
         """Accumulate the gradients of the trained parameters, and of no tensor of the user's."""

@@ -1,10 +1,9 @@
 """Figures of many runs: curves with bands, and heat maps over two settings.
 
 The settings that a figure does not show divide the rows into *panels*, each with a figure of its own. A study of rules,
-attacks and two numbers of clients has two heat maps of rules by attacks.
+attacks and two numbers of clients has two heat maps of rules by attacks. Only the curves of several attacks are
+panels within one figure.
 """
-
-from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,13 +14,17 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedgen.server.compare.differences import is_within
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.plots.heat_map import build_heat_map, draw_heat_map
 from fedgen.server.compare.plots.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.plots.scales import NO_SIDES, Axis, Scale, Sides, leading_scales, sort_rows
+from fedgen.server.compare.stated_parameters import ATTACK
 from fedgen.server.compare.table import SPREADS, Row, RunTable, Spread, deviations
 from fedgen.server.drawing.canvas import LINES, WIDTH, Canvas
 from fedgen.server.drawing.chart import COLUMN, Chart
 from fedgen.server.drawing.curves import DASHED, SOLID, CurveLine, curves, spread_of
+from fedgen.server.drawing.panels import curve_panels
 from fedgen.server.drawing.plot import MARKERS, ROUND
 from fedgen.server.formatting import is_share, metric_label
 from fedgen.server.store.costs import COSTS, IN_BYTES
@@ -32,6 +35,9 @@ MAX_NAME_LENGTH = 100
 MAX_LINES = len(LINES)
 
 MAX_FIGURES = 12
+
+Series = Mapping[str, MetricCurve | None]
+"""The name of each line -> its curve."""
 
 
 def figures(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Chart]:
@@ -114,30 +120,44 @@ def _curves(table: RunTable, metric: str, axes: Sequence[Scale], cost: str = "ro
     """Draw the mean over the seeds with its spread. Competing settings are lines, and conditions separate figures."""
     line_scales = [scale for scale in axes if scale.compared] or (axes[:1] if len(table.rows) > MAX_LINES else axes)
     conditions = [scale for scale in axes if scale not in line_scales]
+    attacks = [scale for scale in conditions if any(is_within(key, ATTACK) for key in scale.keys)]
+    conditions = [scale for scale in conditions if scale not in attacks]
     stem = metric if cost == "rounds" else f"{metric}-by-{cost}"
     caption = f"{metric_label(metric)} by {_cost_label(cost)}"
-    for number, (panel, rows) in enumerate(_divide_panels(panels(table, conditions)), 1):
-        series = {}
-        for row in rows:
-            name = ", ".join(scale.named_value(row) for scale in line_scales)
-            curve = curve_of(row.runs, metric)
-            series[name] = curve if curve and (cost == "rounds" or cost in curve.costs) else None
-        drawn = [curve for curve in series.values() if curve is not None]
+    for number, (panel, lines) in enumerate(_divide_panels(panels(table, conditions), line_scales), 1):
+        by_attack: dict[str, dict[str, MetricCurve | None]] = {}
+        for name, rows in lines.items():
+            for row in rows:
+                series = by_attack.setdefault(_name_attack(row, attacks), dict.fromkeys(lines))
+                curve = curve_of(row.runs, metric)
+                series[name] = curve if curve and (cost == "rounds" or cost in curve.costs) else None
+        drawn = [curve for series in by_attack.values() for curve in series.values() if curve is not None]
         if not any(len(curve.rounds) > 1 for curve in drawn):
             continue
         seeds = max(len(curve.values) for curve in drawn)
         note = f"Mean over up to {seeds} seeds, and {SPREADS[table.spread]}." if seeds > 1 else ""
-        canvas, on_paper = (_draw_curves(metric, series, table.spread, width, cost) for width in (WIDTH, COLUMN))
+        if attacks:
+            canvas = on_paper = _draw_panels(metric, by_attack, table.spread, cost)
+        else:
+            canvas, on_paper = (_draw_curves(metric, series, table.spread, width, cost) for width in (WIDTH, COLUMN))
         yield Chart(*name_chart(f"{stem}-curves-{number}", caption, panel), canvas, note=note, on_paper=on_paper)
 
 
-def _divide_panels(rows_by_panel: Mapping[Panel, list[Row]]) -> Iterator[tuple[Panel, list[Row]]]:
-    """Divide each panel that has more rows than there are colours, and name its parts, such as "1 to 5 of 10"."""
+def _name_attack(row: Row, attacks: Sequence[Scale]) -> str:
+    names = (scale.named_value(row) if scale.of(row) != "none" else "no attack" for scale in attacks)
+    return ", ".join(names)
+
+
+def _divide_panels(
+    rows_by_panel: Mapping[Panel, list[Row]], line_scales: Sequence[Scale]
+) -> Iterator[tuple[Panel, dict[str, list[Row]]]]:
+    """Group each panel's rows by line. One with more lines than colours is divided into parts, "1 to 5 of 10"."""
     for panel, rows in rows_by_panel.items():
-        size = lines_per_figure(len(rows))
-        for first in range(0, len(rows), size):
-            part = rows[first : first + size]
-            suffix = f"{first + 1} to {first + len(part)} of {len(rows)}" if len(rows) > MAX_LINES else ""
+        lines = [*group_by(rows, lambda row: ", ".join(scale.named_value(row) for scale in line_scales)).items()]
+        size = lines_per_figure(len(lines))
+        for first in range(0, len(lines), size):
+            part = dict(lines[first : first + size])
+            suffix = f"{first + 1} to {first + len(part)} of {len(lines)}" if len(lines) > MAX_LINES else ""
             yield Panel(*(", ".join(filter(None, (text, suffix))) for text in panel)), part
 
 
@@ -150,9 +170,13 @@ def _cost_label(cost: str) -> str:
     return ROUND if cost == "rounds" else COSTS[cost][0]
 
 
-def _draw_curves(
-    metric: str, series: Mapping[str, MetricCurve | None], spread: Spread, width: float, cost: str
-) -> Canvas:
+def _draw_panels(metric: str, by_title: Mapping[str, Series], spread: Spread, cost: str) -> Canvas:
+    grid = {title: curve_lines(metric, series, spread, cost) for title, series in by_title.items()}
+    label, x_label = metric_label(metric), _cost_label(cost)
+    return curve_panels([grid], label, SPREADS[spread], same_scale=True, x_label=x_label, log_x=cost in IN_BYTES)
+
+
+def _draw_curves(metric: str, series: Series, spread: Spread, width: float, cost: str) -> Canvas:
     lines = curve_lines(metric, series, spread, cost)
     has_spread = any(curve is not None and len(curve.values) > 1 for curve in series.values())
     note = f"{spread_of(lines)}: {SPREADS[spread]}" if has_spread else ""
@@ -160,8 +184,11 @@ def _draw_curves(
     return curves(lines, metric_label(metric), x_label=x_label, log_x=cost in IN_BYTES, note=note, width=width)
 
 
-def curve_lines(metric: str, series: Mapping[str, MetricCurve | None], spread: Spread, cost: str) -> list[CurveLine]:
-    """Build the lines of a plot. A curve that is None keeps its colour and marker, so these agree across figures."""
+def curve_lines(metric: str, series: Series, spread: Spread, cost: str) -> list[CurveLine]:
+    """Build the lines of a plot. A curve that is None keeps its colour and marker, so these agree across figures.
+
+    The axis of rounds counts those that have been trained, whereas logs number them from 0.
+    """
     factor = 100 if is_share(metric) else 1
     ends = (0, 1) if is_share(metric) else (-np.inf, np.inf)
     lines = []
@@ -170,7 +197,7 @@ def curve_lines(metric: str, series: Mapping[str, MetricCurve | None], spread: S
             half_width = curve.deviation * deviations(len(curve.values), spread)
             low, high = (factor * np.clip(edge, *ends) for edge in (curve.mean - half_width, curve.mean + half_width))
             line = CurveLine(
-                curve.rounds if cost == "rounds" else curve.costs[cost],
+                np.maximum(curve.rounds + 1, 0) if cost == "rounds" else curve.costs[cost],
                 factor * curve.mean,
                 colour,
                 name,

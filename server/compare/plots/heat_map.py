@@ -1,7 +1,5 @@
 """Builds and draws one heat map, whose last column has the worst value of each row."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A metric by round, over runs that differ in nothing but their seed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

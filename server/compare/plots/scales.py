@@ -5,8 +5,6 @@ values, such as (2, 2). A *scale* is an axis with a text for each position. The 
 requested for the rows and columns of heat maps.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

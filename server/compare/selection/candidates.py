@@ -1,7 +1,5 @@
 """Groups runs into candidates for a selection, and finds the best candidate of each group."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass

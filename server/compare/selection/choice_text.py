@@ -1,7 +1,5 @@
 """Describes a selection of hyperparameters: what was tried, what could not be compared, and what is weak."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

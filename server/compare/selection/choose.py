@@ -5,8 +5,6 @@ its best rate. With `select.rounds`, all candidates are compared after the study
 With `select.at`, they are compared by their *trials*, the runs at these values, and only the winners have other runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean

@@ -4,8 +4,6 @@ A score is *degraded* if its metric is worse than that of the honest-only baseli
 against 90 %, and *backdoored* if the attack's success rate exceeds that on a clean model beyond one. Both are *harm*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The results of a stress test for a paper: its matrix in LaTeX, and a figure with one panel per attack."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The result of a stress test: its scores, its conclusions, and its table and page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

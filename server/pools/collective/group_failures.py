@@ -1,7 +1,5 @@
 """Why a group of ranks has broken: each rank's own account, and the error that the coordinator makes of them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

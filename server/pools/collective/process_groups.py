@@ -4,8 +4,6 @@ NCCL's communicator is non-blocking, and its work is polled. It may not be abort
 sets a flag, and the communicator is freed when the thread that uses it has seen that.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

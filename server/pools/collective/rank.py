@@ -1,7 +1,5 @@
 """A worker as a rank of a group. The coordinator sends each command to rank 0, and all ranks execute it."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

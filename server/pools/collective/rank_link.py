@@ -4,8 +4,6 @@ Every exchange begins with a header of fixed size from each rank, which is authe
 It names the step, so that a rank that has failed or taken another path ends it for all, and the group stays usable.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import pickle

@@ -1,7 +1,5 @@
 """Encodes the values that ranks exchange: a pickle of the record, and the raw bytes of its large tensors."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 All ranks make the same calls. Each computes its own items and receives all results, so shared inputs never move.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ If torch sees a GPU, the first backward pass or query of its driver makes forks 
 or study therefore begins by forking a server, which has imported everything, stays idle, and forks on request.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ A fork has none of its parent's threads, and any library may have started some. 
 as broken only if it is deadlocked, or if another fork fails at work that this process then does.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

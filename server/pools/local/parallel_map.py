@@ -1,7 +1,5 @@
 """Spreads other work of a run, such as encoding samples, over all cores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The worker's side of the process pool, and the messages that it exchanges with the coordinator."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tensors that the processes of one machine read and write in place, such as the models of all gossip peers."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Messages that the processes of one machine pass to each other in shared memory."""
 
-from __future__ import annotations
-
 import copyreg
 import errno
 import os

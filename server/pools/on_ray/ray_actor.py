@@ -1,7 +1,5 @@
 """The worker as a Ray actor. This module imports Ray, which must be configured first (see `ray_cluster.connect`)."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 from collections.abc import Callable, Mapping, Sequence

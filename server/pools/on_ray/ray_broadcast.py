@@ -8,8 +8,6 @@ these stripes while the coordinator fetches them. If the coordinator then finds 
 bit, it sends nothing, and each worker adds for itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence, Sized
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

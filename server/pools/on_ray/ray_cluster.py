@@ -1,7 +1,5 @@
 """The connection of this process to Ray: an existing connection, a cluster that it joins, or its own Ray."""
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -1,7 +1,5 @@
 """The coordinator's side of the collective transport: it forms a group of Ray workers, and sends it commands."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -179,6 +177,10 @@ class RayGroup(RayPool):
                 if slot in self._slots:
                     self._handle_fault(slot, error)
             return WorkLost(f"worker {culprits[0].name} failed ({error})")
+        if isinstance(error, OutOfMemory) and self._setup.stack.has_graphs:  # which all ranks then give up
+            self.disband()
+            self._make_room(error)
+            return WorkLost(error.shortage)
         if isinstance(error, StopRequested | Nondeterministic | OutOfMemory) or len(culprits) in (
             0,
             len(self._members),

@@ -1,7 +1,5 @@
 """The Ray pool, which dispatches blocks to persistent workers. A worker's death does not affect the results."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

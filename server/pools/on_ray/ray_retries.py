@@ -1,7 +1,5 @@
 """Decides whether Ray is started again. Its start has fixed time limits, which a busy machine often exceeds."""
 
-from __future__ import annotations
-
 import re
 
 ATTEMPTS = 3

@@ -3,8 +3,6 @@
 Ray's own restarts might wait forever for a CPU. A block fails once ten workers have died while computing it alone.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, deque
 from collections.abc import Sequence

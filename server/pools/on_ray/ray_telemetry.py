@@ -5,8 +5,6 @@ addresses where it runs, unless `~/ray_bootstrap_config.yaml` exists, and after 
 developers that usage statistics are off. Ray has no setting for either.
 """
 
-from __future__ import annotations
-
 import os
 import site
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The places, setup, progress and reuse of Ray workers, and short forms of Ray's error messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

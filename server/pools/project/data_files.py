@@ -1,9 +1,7 @@
 """Adds the small data files that the settings name, and the tokenizer of a model object, to a snapshot for nodes."""
 
-from __future__ import annotations
-
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -21,14 +19,10 @@ from fedgen.data.language.text_files import TextSource
 from fedgen.data.loaded_revision import loaded_snapshot
 from fedgen.errors import SettingError
 from fedgen.federation.data.reading import build_source
-from fedgen.files.folders import DATA_FILES, MODEL_FILES, data_folder, expand_pattern, locate
-from fedgen.files.keys import strings_in_settings
+from fedgen.files.folders import DATA_FILES, MODEL_FILES, expand_pattern, file_names, locate
 from fedgen.files.workbook import file_of
 from fedgen.server.pools.project.files import FEW_FILES, SIZE_LIMIT_BYTES, SMALL_BYTES, FileSelection, entries_of
-from fedgen.settings.experiment import Experiment
-
-FILE_KEYS = ("path", "schema", "test", "trace", "train", "validation")
-"""The parameters of built-in components that name files, folders or patterns."""
+from fedgen.settings.experiment import Experiment, data_folder_of
 
 TOKENIZER_FILES = (
     *("config.json", "*processor_config.json", "tokenizer*", "special_tokens_map.json", "added_tokens.json"),
@@ -48,13 +42,13 @@ class StaysBehind(Exception):
 
 def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> ProjectSnapshot:
     """Add each file, folder or pattern that the settings name, if all its files may travel, or else the reason."""
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
     selection = _DataSelection(snapshot, experiment.runtime.send, [folder, Path.cwd(), *registry.search_folders()])
     inputs, paths, left_out = {}, {}, {}
     patterns: dict[str, list[str]] = {}
 
     # The last entry stands for the test file that `test = "auto"` finds, which no setting names.
-    names = dict.fromkeys(_file_names(experiment.model_dump(include={"data", "virtual_time"})))
+    names = dict.fromkeys(file_names(experiment.model_dump(include={"data", "virtual_time"})))
     for key, name in [*((DATA_FILES, name) for name in names), (TEST, "auto")]:
         # A name stands for one path, or for the matches of a pattern. Each path has a group of files, as it may be a
         # folder.
@@ -81,16 +75,6 @@ def with_data_files(snapshot: ProjectSnapshot, experiment: Experiment) -> Projec
             inputs[key, each] = [InputFile(path, hash_file(path)) for path in files]
             paths[key, each] = places[each]
     return _with_inputs(replace(snapshot, patterns=patterns, left_out={**snapshot.left_out, **left_out}), inputs, paths)
-
-
-def _file_names(settings: Mapping[str, object]) -> Iterator[str]:
-    for key, value in settings.items():
-        if key in FILE_KEYS:
-            yield from strings_in_settings(value)
-        elif key == "files":  # of the tokenizer "byte_pairs", each as FILE:COLUMN
-            yield from (name.rpartition(":")[0] or name for name in strings_in_settings(value))
-        elif isinstance(value, Mapping):
-            yield from _file_names(value)
 
 
 def _default_test_file(experiment: Experiment, folder: Path) -> dict[str, Path]:

@@ -1,7 +1,5 @@
 """Selects the driver's environment variables that the user's code reads."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Selects the files of a project that travel: its code, and the small files that the code names."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The root is the nearest folder with `.git`, `pyproject.toml`, `setup.py` or `.pr
 on `sys.path`. From a home folder, only imported code and named files travel.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Collects the strings of a project's code, settings and configuration files, and tells which files they name."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """What the user is told about a project's files: which travel, which have changed, and which will be lost."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tells small options from data and resources, among the variables that the analysis of bytecode has not reached."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Collection, Iterable, Mapping

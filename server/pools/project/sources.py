@@ -1,7 +1,5 @@
 """The user's imported modules, and the sources from which they were imported."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds the user's modules that experiments use, without importing any that they do not name."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence

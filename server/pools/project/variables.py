@@ -1,7 +1,5 @@
 """Records the module variables that the user's code may read, with their hashes and pickled values."""
 
-from __future__ import annotations
-
 import io
 import marshal
 import pickle

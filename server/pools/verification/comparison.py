@@ -4,8 +4,6 @@ A difference beyond rounding and measured randomness ends the run. Unlike machin
 difference between them only warns, unless the update's size differs more than fourfold, or the loss by over 30 %.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -26,7 +24,7 @@ from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.pools.pool import BlockFailure, Interrupt
 from fedgen.server.pools.project.usage import custom_names, reach_of
-from fedgen.server.pools.verification.isolation import GivenUp, run_isolated
+from fedgen.server.pools.verification.isolation import CONNECTS, GivenUp, run_isolated
 from fedgen.server.pools.verification.trial import TrialRequest, TrialResult, compute_trial
 from fedgen.settings.experiment import Experiment, with_values
 
@@ -78,7 +76,7 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
     try:
         return run_isolated(work, reach_of([experiment]), timeout_s, interrupt or Interrupt())
     except GivenUp as reason:
-        return TrialResult(given_up=f"the trial was given up, as {reason}")
+        return TrialResult(given_up=str(reason))
     except Exception as error:
         raise_if_bug()
         if interrupt is not None:
@@ -177,7 +175,11 @@ def _may_be_chance(here: TrialResult, there: TrialResult, differences: Sequence[
 
 
 def _describe_unverified(result: TrialResult) -> str:
-    return f"{UNVERIFIED}: {result.given_up or f'the trial raised {result.error}'}"
+    reason = result.given_up or f"the trial raised {result.error}"
+    remedy = 'if a result looks wrong, compare it with that of a single run with runtime.backend = "serial"'
+    if reason.endswith(CONNECTS):
+        remedy = "to allow the check, load local files, as by from_pretrained(..., local_files_only=True)"
+    return f"{UNVERIFIED}, as {reason}; {remedy}"
 
 
 def _refusal(symptom: str, project: ProjectSnapshot) -> WorkerDiffers:

@@ -5,8 +5,6 @@ this process, whose variables are then restored. What it prints there is shown, 
 redirected stream.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pickle
@@ -34,6 +32,8 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.verification.user_state import find_irreversible, is_shared_memory, restoring, without_logging
 
 POLL_S = 0.25
+
+CONNECTS = "open a connection"
 
 IDLE_S = 5.0
 """A fork that uses no CPU time for so long is given up. It may wait for a thread that it has not inherited."""
@@ -91,11 +91,11 @@ def _receive(connection: Connection, pid: int, timeout_s: float, interrupt: Inte
         if cpu_time_s(pid) > worked_s:
             worked_s, worked_at = cpu_time_s(pid), now
         if now - began > timeout_s or now - worked_at > IDLE_S:
-            raise GivenUp("it took too long")
+            raise GivenUp("the trial took too long")
     try:
         return pickle.loads(connection.recv_bytes())
     except EOFError:
-        raise GivenUp("its process ended") from None
+        raise GivenUp("the trial's process ended") from None
 
 
 def _run_and_restore[Result](work: Callable[[], Result], reach: Reach) -> Result:
@@ -137,7 +137,7 @@ def _without_effects() -> Iterator[None]:
 def _effect_of(event: str, arguments: Sequence[Any]) -> str:
     """Describe the effect of an audit event, or return "" if it has none that matters."""
     if event in auditing.CONNECTIONS:
-        return "open a connection"
+        return CONNECTS
     if event != "open" and event not in auditing.FILE_CHANGES:
         return f"call {event}"
     if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):

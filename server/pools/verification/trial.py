@@ -1,7 +1,5 @@
 """Computes a few batches of one client, as the driver and a worker do in order to be compared."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Restores the variables that custom code can reach, after a trial in a process that cannot fork."""
 
-from __future__ import annotations
-
 import io
 import logging
 import socket

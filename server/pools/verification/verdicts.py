@@ -1,7 +1,5 @@
 """Lets the processes of a study share their comparisons, so that it verifies the same code only once."""
 
-from __future__ import annotations
-
 import fcntl
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checksums by which the ranks of the collective transport confirm that their copies of the state agree."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import torch

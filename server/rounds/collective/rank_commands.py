@@ -17,8 +17,6 @@ A `Remote` tensor refers to values that are not at hand. Its subclasses `Sharded
 only one rank keeps, such as the models of gossip peers.
 """
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

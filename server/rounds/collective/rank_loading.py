@@ -12,8 +12,6 @@ The coordinator calls each command on all ranks, in this order. A new run needs 
 4. `load_state` receives the rest of the state tree, with a placeholder for each tensor of step 2.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

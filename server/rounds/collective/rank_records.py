@@ -5,8 +5,6 @@ so a rank records what should be written. The *state tree* is all tensors that a
 Those of its tensors that are *sharded* have their rows spread over the ranks, in *pages* of a few rows.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Makes the updates of an omniscient attack look as the server would receive them: rounded, and perhaps compressed."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent

@@ -11,8 +11,6 @@ For example, 8 blocks may become the plans [0, 1, 2, 3] and [4, 5, 6, 7]. There 
 In both ways, a block goes to the node that has its clients' state, unless that node has its share of the work already.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
 

@@ -11,8 +11,6 @@ cluster, gets a *plan* of several blocks in one call; `block_planner.py` makes t
 On a cluster, sums, chunks and client state can stay on the nodes, and this process gets a `RemoteRef` to each.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -23,7 +21,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, train_block
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, start_block, train_block
 from fedgen.clients.groups import StripeSums, Summation, TrainedPlan, leaf_of_sum
 from fedgen.clients.reduction import Sum
 from fedgen.clients.sharded_tables import join_pages
@@ -36,6 +34,7 @@ from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_plans import Plan
 from fedgen.server.rounds.exchange.block_planner import RowPlanner, SumPlanner
 from fedgen.server.rounds.exchange.client_failures import find_earlier_failures, note_failures
+from fedgen.server.rounds.exchange.shared_wait import finish_together, shares_waits
 from fedgen.server.rounds.session import Session
 
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)
@@ -113,7 +112,11 @@ class ResultCollector:
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
         session = self._session
-        results = map_blocks(session, train_block, self._inputs, self._blocks, session.build_block_inputs)
+        if shares_waits(session.federation):
+            started = map_blocks(session, start_block, self._inputs, self._blocks, session.build_block_inputs)
+            results = finish_together(session.federation, self._inputs, started)
+        else:
+            results = map_blocks(session, train_block, self._inputs, self._blocks, session.build_block_inputs)
         for number in range(len(self._blocks)):
             result = next(results)  # `enumerate` would keep the previous result in memory
             if isinstance(result, BlockFailure):

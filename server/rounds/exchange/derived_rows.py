@@ -9,8 +9,6 @@ lets the rule combine the generator's gradients against them. Derived rows take 
 3. The rule combines them, and the privacy mechanism adds its noise to the aggregate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Warns if an attack cannot act on the updates that it sees, as its run would pass for a defended one."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -7,8 +7,6 @@ tolerate f Byzantine ones. If rejections leave too few for the configured `aggre
 taken to be the Byzantine ones, and the quorum has a lower f.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -20,8 +18,9 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.reduction import reduction_of
 from fedgen.contracts import Aggregation, Broadcast, Context, Inbox, Rows
 from fedgen.errors import FedgenError
+from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
-from fedgen.rows import LocalRows, Select
+from fedgen.rows import GPU_WIDE, SLICE, LocalRows, Select
 from fedgen.server.rounds.exchange.attacked_rows import encode_attacked_rows
 from fedgen.server.rounds.exchange.collect_results import ExchangeResults, collect_results
 from fedgen.server.rounds.exchange.derived_rows import TooFewRows, note_rejected
@@ -140,7 +139,9 @@ def _compute_honest_mean_from_sum(
     if not honest_weight > 0:
         return None
     # The sum is passed as a single row, whose coefficient turns it into the mean.
-    return HonestMean(LocalRows(results.sums.honest[None]), 1 / honest_weight[None], inputs.broadcast.reply_layout)
+    honest_sum = results.sums.honest
+    rows = LocalRows(honest_sum[None], SLICE if honest_sum.device == HOST else GPU_WIDE)
+    return HonestMean(rows, 1 / honest_weight[None], inputs.broadcast.reply_layout)
 
 
 def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:

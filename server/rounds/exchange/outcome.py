@@ -4,8 +4,6 @@ A *row* is one client's update as a flat vector. The *quorum* says whether enoug
 method may let the rule combine *derived* rows in place of the received ones (`derived_rows.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from fedgen.aggregation.admission import HonestMean, Quorum

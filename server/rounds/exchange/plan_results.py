@@ -8,8 +8,6 @@ A *plan* is a list of blocks that one worker trains in one call. The coordinator
 - The clients' new state, if it is large. It is cut into *pages* of a few clients, which later rounds can read singly.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Logs how the rule has weighed the updates, who has attacked, and whether these were more than the f tolerated."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -9,8 +9,6 @@ The aggregate is computed only when the method asks for it, and then gets the pr
 - "derive": the rule's result for other rows, which the method computes from these (`derived_rows.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

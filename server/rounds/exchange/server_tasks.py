@@ -3,8 +3,6 @@
 For rules such as FLTrust, the server computes a *root* update on trusted samples, as if it were one more client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, RootUpdate, train_root

@@ -1,7 +1,5 @@
 """The simulated network of synchronous gossip, which delivers a message in its round, in the next one, or never."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

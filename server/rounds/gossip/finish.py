@@ -4,8 +4,6 @@ Every peer is evaluated, but the round's metrics cover only the *counted* peers,
 network (`presence.py`). `rounds/end_of_round.py` has the steps that gossip shares with server-based rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Checks before a gossip run that the peers receive enough messages for the rule."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedgen.errors import SettingError

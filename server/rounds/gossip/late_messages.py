@@ -1,7 +1,5 @@
 """Gossip messages that miss their round, and are merged in the next one. Checkpoints keep them in between."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -7,8 +7,6 @@ A peer is *away* if it has left the network or is offline. When it returns, it *
 neighbours. A peer is *absent* from a round if it is away, drops out or misses the deadline.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

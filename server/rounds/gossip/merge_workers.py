@@ -10,8 +10,6 @@ For example, a node has 4 blocks of 8 peers, and its two workers get the plans [
 page per block, so each plan leaves 2 pages on the node. Large models have a page each, which makes 16.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ from that copy. An edge is *out of sync* if its receiver has missed a message, s
 message on such an edge is the whole, uncompressed model. Among N peers, an edge has the id receiver * N + sender.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -6,8 +6,6 @@ By default, an attack in gossip acts on the sent model. Attacks such as `sign_fl
 or replace the model instead of the update, and those such as `ipm`, `drift` and `veiled` push against the mean model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial

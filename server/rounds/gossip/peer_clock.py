@@ -3,8 +3,6 @@
 Names that end in `_s` are times in seconds. There are N peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -7,8 +7,6 @@ and its `batched_memory` is tables, which the run state keeps as `rule_memory`. 
 as some attacks are, and `memories` has a separate dictionary for each receiver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -9,8 +9,6 @@ A *table* has one row for each of the N peers. On a cluster it only refers to *p
 *Observations* are values that every merge needs of a model, such as its norm. The blocks compute them once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -14,8 +14,6 @@ The trained models take one of three ways into the table [N, d] of all peers:
 - Workers on a cluster run plans, and return references to pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ refers to pages of rows on the nodes. A *plan* is a list of blocks that one task
 when blocks are small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -10,8 +10,6 @@ a `PeerStorage`. It keeps them as *tables*, tensors that are divided among the n
 `Rows`, which are divided by columns.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ Every reply is forwarded through the whole network, so all peers receive the sam
 computed once, as if there were a server.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -4,8 +4,6 @@ With compression (CHOCO-SGD), a message is a difference from the *public copy* o
 neighbours hold. The simulation stores that copy once, in the sender's client state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

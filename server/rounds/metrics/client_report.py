@@ -1,7 +1,5 @@
 """The table and the curves of the clients' metrics on their local test sets."""
 
-from __future__ import annotations
-
 from math import isnan
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Summarises the metrics of n clients by their mean and their spread."""
 
-from __future__ import annotations
-
 from math import ceil
 
 import torch

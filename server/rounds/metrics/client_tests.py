@@ -10,8 +10,6 @@ The last two are used only if the models are *personalised*, which means adapted
 The summaries, such as the mean over the clients, cover only the *counted* clients: those that are honest and present.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

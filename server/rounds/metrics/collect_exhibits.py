@@ -1,7 +1,5 @@
 """Collects *exhibits*, the tables and plots that the method, rule, attack and metrics add to the report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ A *measure* is a loss or a metric function, which gives values for each sample. 
 the report shows, such as a confusion matrix. Only the test set has tallies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import torch

@@ -10,8 +10,6 @@ Both give values that are not finite, so the kind of metric decides:
 `screen_metrics` does all of this for a round. `without_undefined` only filters, for callers that have no running round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import isfinite, isnan
 

@@ -3,8 +3,6 @@
 A strategy such as Power-of-Choice first *polls* some clients for their loss, which takes simulated time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -1,7 +1,5 @@
 """How long the clients of a server-based round take on their simulated devices."""
 
-from __future__ import annotations
-
 from math import inf
 
 from fedgen.contracts import Broadcast

@@ -7,8 +7,6 @@ A *flight* is one client's work, from the moment at which the server sends it th
 Names that end in `_s` are simulated seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil, inf
 

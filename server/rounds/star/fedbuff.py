@@ -10,8 +10,6 @@ is *stale* if the server has moved on to a later version before it arrives. A ro
 Source: J. Nguyen et al., Federated learning with buffered asynchronous aggregation, arXiv 2106.06639 (2022).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush

@@ -7,8 +7,6 @@ A client with an earlier version is a block by itself, so its update does not de
 that a small buffer would leave idle therefore *precompute* the updates that will arrive next.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields, replace
 from math import ceil
 

@@ -4,8 +4,6 @@ Each client's model is scored on the server's held-out sets, by the same task as
 is a sum behind a metric that the report shows, such as a confusion matrix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

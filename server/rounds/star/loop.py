@@ -1,7 +1,5 @@
 """Server-based (centralised) federated learning: one server, and a cohort of clients per round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

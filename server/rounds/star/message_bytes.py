@@ -9,8 +9,6 @@ These fields of a `Broadcast` reduce that:
 - `static_tensors` names further tensors that never change. They are downloaded only once, before round 0.
 """
 
-from __future__ import annotations
-
 from math import prod
 
 from fedgen.contracts import Broadcast

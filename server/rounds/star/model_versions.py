@@ -3,8 +3,6 @@
 A *version* is the number of the round that sent a broadcast.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen.clients.remote_tensors import fetch_remote

@@ -1,7 +1,5 @@
 """Decides whether a server has admitted too few updates for a round, and explains why."""
 
-from __future__ import annotations
-
 import torch
 
 from fedgen.clients.remote_tensors import fetch_remote

@@ -1,7 +1,5 @@
 """Backdoor unlearning on the server's trusted samples, at the end of a run."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from fedgen.federation import Federation

@@ -1,7 +1,5 @@
 """The update log of a method such as SPSA, from which clients that join late rebuild the model."""
 
-from __future__ import annotations
-
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors

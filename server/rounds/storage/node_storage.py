@@ -4,8 +4,6 @@ A *table* is a tensor with one row per peer, such as all models. Each peer has a
 *pages* of a few rows. This process holds only `Sharded` tensors, which refer to the pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ A *table* is a tensor [N, ...] with one row for each peer, such as all models. O
 results with the same bits. Server-based rounds borrow the storage to compress the updates of attackers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 

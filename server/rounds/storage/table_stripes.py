@@ -14,8 +14,6 @@ What moves between the workers are *chunks*: the part of a block of rows that li
 changes. `SlicedRows.map` only appends to the pending `functions`, which a worker applies when it reads a stripe.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

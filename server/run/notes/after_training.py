@@ -1,7 +1,5 @@
 """The notes on a run after its last round."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -28,6 +26,7 @@ from fedgen.server.early_stopping import Stopping
 from fedgen.server.formatting import bound_name, format_count
 from fedgen.server.run.notes.baseline import beats_chance, compare_with_baseline
 from fedgen.server.run.notes.divergence import LOWER_RATE, describe_divergence
+from fedgen.server.run.notes.input_scale import advise_standardising
 from fedgen.server.run.observers import Observers
 from fedgen.server.store.checkpoint import RunState, digest
 from fedgen.server.store.client_store import Unreadable
@@ -98,7 +97,7 @@ def closing_remarks(
         remark = compare_with_baseline(federation, records, divergence) if federation.method_traits.gradients else ""
         remarks.append(reworded(divergence, remark) if topic_of(remark) == Topic.NOT_LEARNED else divergence)
     elif not (degrades and "hardly_learned" in failed):
-        remarks.append(compare_with_baseline(federation, records))
+        remarks.append(compare_with_baseline(federation, records) or _warn_of_input_scale(federation, records[-1]))
     return [*filter(None, remarks)]
 
 
@@ -159,17 +158,10 @@ def _is_informative(federation: Federation, record: RoundRecord) -> bool:
     return record.round + 1 >= ticks * LONG and experiment.byzantine.clients in (0, [])
 
 
-def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | None:
-    """Test whether the accuracy, or the balanced one, is a fifth of the way from that of a constant prediction to 1.
-
-    It covers cases where defaults may be the cause: gossip, gradient-free methods and unevaluated personalised models.
-    """
-    experiment = federation.experiment
+def _leaves_baseline(federation: Federation, record: RoundRecord) -> Verdict | None:
+    """Test whether the accuracy, or the balanced one, is a fifth of the way from that of a constant prediction to 1."""
     accuracy = record.metrics.get("accuracy")
-    untested = federation.method.personal and not (federation.has_local_tests or federation.method_traits.local)
-    gossip = experiment.merges_models
-    plain = federation.method_traits.gradients and not untested and not gossip
-    if accuracy is None or federation.dataset.kind != "classes" or plain or PERSONALISED in record.metrics:
+    if accuracy is None or federation.dataset.kind != "classes" or PERSONALISED in record.metrics:
         return None
 
     # A constant prediction has the accuracy of the majority class, and a balanced accuracy of 1 / classes.
@@ -182,8 +174,37 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     for score, chance in scores:
         if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
             return verdict
+    name = federation.experiment.training.method.name
+    return Verdict(
+        "fails",
+        f"{name!r} has an accuracy of {100 * accuracy:.1f} %, against {100 * majority_share:.1f} % for the majority "
+        "class",
+    )
 
-    if gossip:
+
+def _warn_of_input_scale(federation: Federation, record: RoundRecord) -> str:
+    """Return a warning if a run of any length has learned little from inputs that it should have standardised."""
+    verdict = None if federation.experiment.byzantine.has_attack else _leaves_baseline(federation, record)
+    if verdict is None or not verdict.fails or not (advice := advise_standardising(federation)):
+        return ""
+    return Topic.NOT_LEARNED.warning(f"{verdict.reason}; {advice}")
+
+
+def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | None:
+    """Apply `_leaves_baseline` where defaults may be the cause of a failure, and name a remedy.
+
+    That is so in gossip, for gradient-free methods and for unevaluated personalised models.
+    """
+    untested = federation.method.personal and not (federation.has_local_tests or federation.method_traits.local)
+    gossip = federation.experiment.merges_models
+    plain = federation.method_traits.gradients and not untested and not gossip
+    verdict = None if plain else _leaves_baseline(federation, record)
+    if verdict is None or not verdict.fails:
+        return verdict
+
+    if advice := advise_standardising(federation):
+        remedy = advice
+    elif gossip:
         remedy = _advise_gossip(federation)
     elif untested:
         remedy = "its clients have personalised models; set data.client_test, such as 0.2, to evaluate them"
@@ -193,12 +214,7 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
         remedy = (
             "it needs more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
         )
-    name = experiment.training.method.name
-    return Verdict(
-        "fails",
-        f"{name!r} has an accuracy of {100 * accuracy:.1f} %, against {100 * majority_share:.1f} % for the majority "
-        f"class: {remedy}",
-    )
+    return Verdict("fails", f"{verdict.reason}: {remedy}")
 
 
 def _gan_remedy(federation: Federation) -> str:

@@ -5,8 +5,6 @@ IoU must lead by two standard errors, by `MARGIN`, or by half of the possible ga
 Without any of them, and for tokens, one of the `LOSSES` suffices. A regression needs a smaller error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import isfinite, sqrt
 
@@ -20,9 +18,11 @@ from fedgen.evaluation.constant import class_counts, constant_scores
 from fedgen.evaluation.losses import huber
 from fedgen.evaluation.metric_names import BASELINES, PERSONALISED, MetricName, baselines_of
 from fedgen.federation import Federation
+from fedgen.federation.data.scaling_constants import declared_target, declared_target_constants
 from fedgen.files.keys import get
 from fedgen.server.formatting import format_count, format_metric, human_metric
 from fedgen.server.run.notes.divergence import EXPLODED, LOWER_RATE, loss_of_guess
+from fedgen.server.run.notes.input_scale import advise_standardising
 from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord, final_metrics
 
@@ -50,6 +50,9 @@ LOSS_MARGIN = 0.01
 
 UNFITTED = 0.9
 """The fraction of a constant prediction's loss above which a model has not fitted its training samples."""
+
+WIDE_RANGE, GOOD_FIT = 3.0, 0.9
+"""The ratio of a declared range's deviation to the targets' own above which it is named, if R squared is below that."""
 
 CONSTANTS = {
     "classes": "the majority class",
@@ -100,6 +103,9 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
 
     # 3. Compare with the best constant prediction.
     verdict = None if federation.method_traits.own_data else beats_constant(federation.dataset, metrics, y)
+    wide_range = _describe_wide_range(federation.dataset)
+    if verdict is not None and verdict.holds and wide_range and _explained_share(y, metrics) < GOOD_FIT:
+        return Topic.DATA_SCALE.warning(f"the model fits its targets poorly; {wide_range}")
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
@@ -113,7 +119,8 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     parts = [
         f"the model is no better than always predicting {constant}",
         scored,
-        cause or _likely_cause(federation, records),
+        wide_range,
+        cause or ("" if wide_range and not federation.run_info.private else _likely_cause(federation, records)),
     ]
     return Topic.NOT_LEARNED.warning("; ".join(filter(None, parts)))
 
@@ -140,9 +147,12 @@ def better_generator(tables: Mapping[str, object], shape: Sequence[int]) -> str:
     if get(tables, "model.name") != "gan":
         return "train it on more samples, or with less noise"
     if name_of(get(tables, "model.networks")) == "gaussian_residual" or not GaussianResidual.supports(tuple(shape)):
-        return "train it for more rounds"
+        return "try another model.objective or learning rate; longer training need not close the gap"
     instead = " instead of your own networks" if get(tables, "model.generator") else ""
-    return f'train it for more rounds, or with model.networks = "gaussian_residual"{instead}'
+    return (
+        f'try model.networks = "gaussian_residual"{instead}, which starts from these Gaussians, but the clients then '
+        "send class statistics, and exports contain them"
+    )
 
 
 def beats_constant(dataset: Dataset, metrics: Mapping[str, float], y: Tensor) -> Verdict | None:
@@ -215,6 +225,29 @@ def _beats_one_number(y: Tensor, metrics: Mapping[str, float]) -> Verdict | None
     return Verdict("holds" if gain > 0 else "fails")
 
 
+def _explained_share(y: Tensor, metrics: Mapping[str, float]) -> float:
+    """Return R squared, or else the share of a constant prediction's loss that the model avoids."""
+    errors = _errors_of_one_number(y.double().reshape(len(y), -1))
+    left = [
+        (metrics[name] / error) ** (1 + (name == "absolute_error")) for name, error in errors.items() if name in metrics
+    ]
+    return metrics.get("r_squared", 1 - min(left, default=0.0))
+
+
+def _describe_wide_range(dataset: Dataset) -> str:
+    """Name the declared range as a cause if it has scaled the targets, and is much wider than their spread."""
+    declared, used = declared_target_constants(dataset), dataset.target_scaling
+    if not (declared and used and torch.allclose(declared.deviation, used.deviation)):
+        return ""
+    if declared.deviation <= WIDE_RANGE * dataset.test_y.std(correction=0):
+        return ""
+    column = declared_target(dataset)
+    return (
+        f"the declared range of {column.name!r} scales the targets, and is much wider than their spread: "
+        f"{'narrow' if column.usual else 'declare'} its `usual` part in the schema"
+    )
+
+
 def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str:
     experiment = federation.experiment
     losses = [loss for record in records if (loss := record.metrics.get("train_loss")) is not None]
@@ -234,6 +267,9 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
         return "the privacy noise may be too large for this number of clients and samples: add more, or lower the noise"
+
+    if advice := advise_standardising(federation):
+        return advice
 
     # The training has diverged, at its end or on the way.
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):

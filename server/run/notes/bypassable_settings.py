@@ -3,8 +3,6 @@
 Such a note is a `NoEffect(keys, reason, remedy)`. In its remedy, {them} stands for the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from fedgen.basics.idle import NoEffect

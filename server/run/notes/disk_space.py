@@ -1,7 +1,5 @@
 """Warns before the first round if the clients' state will not fit on the disk of the run folder."""
 
-from __future__ import annotations
-
 import shutil
 from math import ceil
 from pathlib import Path

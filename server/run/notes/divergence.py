@@ -9,8 +9,6 @@ A run has diverged in any of these cases:
   objective also as many times its first value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import isfinite, log
 
@@ -18,6 +16,7 @@ from fedgen.basics.notes import Topic
 from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation import Federation
 from fedgen.federation.measures import find_measure
+from fedgen.server.run.notes.input_scale import advise_standardising
 from fedgen.settings.sections import AggregationSection, FederationSection
 from fedgen.tracking.record import Metrics, RoundRecord, final_metrics
 
@@ -50,7 +49,10 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
         given = (initial or {}).get("loss")
         has_gradients = federation.method_traits.gradients
         finding = _with_gradients(federation, records, given) if has_gradients else _without_gradients(records, given)
-    return Topic.DIVERGED.warning(f"{finding}; {_remedy(federation)}") if finding else ""
+    if not finding:
+        return ""
+    advice = advise_standardising(federation) if federation.method_traits.predicts else ""
+    return Topic.DIVERGED.warning(f"{finding}; {_remedy(federation)}" + (f"; also, {advice}" if advice else ""))
 
 
 def _remedy(federation: Federation) -> str:

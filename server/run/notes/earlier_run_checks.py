@@ -1,7 +1,5 @@
 """Checks that the generator and the weights that a run takes from earlier runs fit its data, and leak none of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Names the honest clients that a defence has often excluded, since the model then hardly learns from their data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Points out the settings of a new run that only repeat earlier versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedgen.basics.new_data import reads_stored_data

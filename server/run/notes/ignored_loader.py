@@ -1,7 +1,5 @@
 """Warns if `training.evaluate` scores a set of its own, so that the run reports one score under several names."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import isclose
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Refuses `model.weights` that hold only the trained part of a model whose other layers came from further weights."""
 
-from __future__ import annotations
-
 from fedgen.basics.new_data import reads_stored_data
 from fedgen.data.archive import ADAPTER_WEIGHTS, weights_file
 from fedgen.errors import SettingError

@@ -1,7 +1,5 @@
 """Warns of runs that overlap in threads of one process, as they share the global random generators."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

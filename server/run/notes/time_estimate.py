@@ -1,7 +1,5 @@
 """Estimates the duration of a round from a few steps of the first clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil
 from time import perf_counter

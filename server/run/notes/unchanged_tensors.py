@@ -5,8 +5,6 @@ only take steps too small for float32, and are named only under a coordinate-wis
 the method is personalised. The bias of a layer that has changed is exempt. Nothing is said without a common model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 

@@ -15,8 +15,6 @@ There are four notes, each with its own time:
 The last two are reported by special marks, which `used_settings()` returns among the keys.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedgen.basics.idle import NoEffect

@@ -1,7 +1,5 @@
 """Tells the user how well a run uses its workers: notes, and usage.json."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import asdict
 from math import ceil

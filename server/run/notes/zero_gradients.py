@@ -1,7 +1,5 @@
 """Finds the trained tensors whose gradient is exactly zero at the end of a run, on one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The settings that a resumed run may change although they affect its result: its device, and its use of memory."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

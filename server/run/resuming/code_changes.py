@@ -3,8 +3,6 @@
 `resume`, the reuse of a study's runs and `Result.model` all ask here. `CodeIdentity` has the rules of the comparison.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,7 +18,6 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.sharing import credentials
 from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.contracts.dataset import Dataset
@@ -320,7 +317,7 @@ def _unchecked_imports(variables: Variables) -> Iterator[str]:
 @contextmanager
 def using_identity_of_study(folder: Path, identity: CodeIdentity) -> Iterator[None]:
     """Let a run take the identity that its study has computed. It has only copies of the variables."""
-    with set_within(_OF_STUDY, {folder.resolve(): identity}):
+    with _OF_STUDY.set({folder.resolve(): identity}):
         yield
 
 

@@ -4,8 +4,6 @@ The snapshot of a project searches whole modules, as sending too much does no ha
 So only the functions in use count, and of options such as `args` only the fields that the code names.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 import re

@@ -1,7 +1,5 @@
 """Hashes the files and environment variables that the code of a run names, and notes which files the run uses."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ A path has moved only if all that was read from it was compared and is equal. Th
 table's schema, and for custom samples that are random or too slow to be read in full.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping
@@ -22,7 +20,7 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import SettingError
-from fedgen.files.folders import data_folder, locate
+from fedgen.files.folders import locate
 from fedgen.files.keys import get
 from fedgen.files.measurements import key_of, load_or_measure
 from fedgen.files.shared.outages import is_file, is_folder
@@ -34,7 +32,7 @@ from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.moved_project import DATASET, Paths, as_tuple, find_moves, texts_in
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, data_folder_of
 from fedgen.settings.predicates import dataset_before_encoding
 
 DATA_FILES = "data_files"
@@ -49,7 +47,7 @@ NO_DATA = (".ipynb", ".md", ".py")
 
 def data_files_record(experiment: Experiment, dataset: Dataset, data: Mapping[str, Any]) -> dict[str, str]:
     """Return the value of `DATA_FILES`. `data` is what environment.json records of the samples."""
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
     if schemas := _schemas(experiment):
         return {key: _hash_schema(locate(folder, str(value), key)) for key, value in schemas.items()}
     if not isinstance(dataset.samples, CustomSamples) or ALL_SAMPLES in data:
@@ -63,7 +61,7 @@ def compare_data_files(stored: StoredRun, experiment: Experiment, dataset: Datas
     """Return why an experiment with a stored run's samples may not have its data, or "", and what to warn of."""
     tables, recorded = experiment.model_dump(), stored.environment.get(DATA_FILES, {})
     moves, texts, schemas = find_moves(stored.config, tables), texts_in(tables), _schemas(experiment)
-    folder = data_folder(experiment.runtime.data_dir)
+    folder = data_folder_of(experiment)
 
     guesses = set[str]()
     for key in sorted(recorded.keys() & texts.keys()):

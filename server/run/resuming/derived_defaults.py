@@ -1,7 +1,5 @@
 """Lets an unchanged script continue a run or study whose clients, partition or metrics had other defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -11,7 +9,7 @@ from fedgen.files.keys import get, put
 from fedgen.server.migrations.corrections import RECORDS_BY_POSITION
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
-from fedgen.settings.predicates import Tables
+from fedgen.settings.predicates import Tables, dataset_before_encoding
 from fedgen.settings.sections import DataSection, ModelSection
 
 _GENERAL = {"data": DataSection().model_dump(mode="json"), "model": ModelSection().model_dump(mode="json")}
@@ -27,10 +25,16 @@ _LIKENESS = ("data.dataset.path", "data.dataset.train", "model.loss", "model.nam
 
 
 def derives_otherwise(run: StoredRun) -> bool:
-    """Return whether a run began before version 0.10, or before 0.11 on a Python data set, whose owners were pooled."""
-    if "data.standardise was false" not in run.environment.get(CHANGED_DEFAULTS, ()):
+    """Return whether a run began before version 0.10, or while the owners of its kind of data set were pooled.
+
+    That was so before 0.11 for Python data sets, and before 0.12 for folders of images.
+    """
+    changed_defaults = run.environment.get(CHANGED_DEFAULTS, ())
+    if "data.standardise was false" not in changed_defaults:
         return True
     with suppress(SettingError):  # resolved.toml is damaged, which whoever continues the run reports
+        if dataset_before_encoding(run.config).get("name") == "images":
+            return "federation.evaluate_every was 1" not in changed_defaults
         return RECORDS_BY_POSITION.is_missing_in(run) and ":" in get(run.config, "data.dataset.name", "")
     return False
 

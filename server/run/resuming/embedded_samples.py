@@ -1,7 +1,5 @@
 """Recognises the samples of a stored run in embeddings whose last bits differ, as another kernel has computed them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import sha256

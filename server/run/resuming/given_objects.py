@@ -1,7 +1,5 @@
 """Checks the Python objects of an experiment before a run starts or resumes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path

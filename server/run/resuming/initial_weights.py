@@ -4,8 +4,6 @@ The checkpoint replaces what is trained. Everything else must match, so a run re
 module without the values of its tensors, and of the model's tensors that no checkpoint holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

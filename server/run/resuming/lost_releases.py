@@ -5,8 +5,6 @@ or deleted. The lost exchanges are listed in privacy.json, and each checkpoint s
 ledger includes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Native libraries such as safetensors read files unseen (`opened_files.py`). If s
 the model's function returns decide whether a run is stale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -15,7 +13,6 @@ from typing import Any
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from fedgen.basics.context_variables import set_within
 from fedgen.custom import objects
 from fedgen.custom.analysis.fingerprint import fingerprint
 from fedgen.custom.bugs import suppress_unless_bug
@@ -57,7 +54,7 @@ def hashing_model(experiment: Experiment, code: CodeIdentity) -> Iterator[list[s
 
     held = objects.lookup(experiment.model.name)
     is_function = names_custom_code(experiment.model.name) and not (held and objects.is_module(held.value))
-    with set_within(ON_BUILT, record if is_function and code.inputs and code.inputs.files else None):
+    with ON_BUILT.set(record if is_function and code.inputs and code.inputs.files else None):
         yield hashes
 
 

@@ -1,11 +1,9 @@
 """Gives an experiment other paths of its data (`server/store/moved_project.py`), and changes nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedgen.server.store.moved_project import Paths, find_moves, with_paths
-from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.experiment import Experiment, searches_data_dir_first, with_data_dir_first, with_values
 
 
 def at_paths(experiment: Experiment, moves: Mapping[str, Paths]) -> Experiment:
@@ -21,5 +19,7 @@ def at_paths(experiment: Experiment, moves: Mapping[str, Paths]) -> Experiment:
 
 
 def at_paths_of(experiment: Experiment, other: Experiment) -> Experiment:
-    """Return the experiment with the paths at which another one has its data."""
+    """Return the experiment with the paths at which another one has its data, and its order of searching for them."""
+    if searches_data_dir_first(other):
+        experiment = with_data_dir_first(experiment)
     return at_paths(experiment, find_moves(experiment.model_dump(), other.model_dump()))

@@ -4,8 +4,6 @@ A file counts if its name, or a pattern for it, is among the strings, as are the
 folder counts as a whole if none of its files is named, as in `from_pretrained("my_model")`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

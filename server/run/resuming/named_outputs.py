@@ -1,7 +1,5 @@
 """Finds the files that code only writes, such as a log to which a run may never have added a line."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 An object's reference is one hash of everything in it, so a run also records a hash of each text and number by its name.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Sees which of the files that the user's code names it opens during a run. Workers and native code are not seen."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the versions of the installed packages that a run uses."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Says what to write to get back the experiment with which a stored run began."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Compares a command that is submitted again, as batch jobs are, with the one that began its run."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress

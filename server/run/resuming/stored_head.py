@@ -1,11 +1,10 @@
 """Keeps the head of a stored run that took a final normalisation layer for it, as its state has only those tensors."""
 
-from __future__ import annotations
-
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.data.preparation import Preparation
 from fedgen.federation.model.module_factory import build_module_factory
-from fedgen.federation.trials.head_trial import depends_on_head, head_trial, trace_head
+from fedgen.federation.trials.head_choice import depends_on_head
+from fedgen.federation.trials.head_trial import head_trial, trace_head
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.inspection.head_trace import find_elementwise_parameters
 from fedgen.server.migrations.corrections import HEAD_BEFORE_NORM

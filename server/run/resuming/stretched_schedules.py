@@ -1,7 +1,5 @@
 """Finds the schedules that span a run, so that more rounds change the learning rates of its first ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedgen.files.keys import paths

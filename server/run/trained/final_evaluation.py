@@ -5,8 +5,6 @@ end a run between two evaluations. Its last round is then evaluated here, for th
 stay as they are, so that a resumed run equals an uninterrupted one.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 

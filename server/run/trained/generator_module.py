@@ -1,7 +1,5 @@
 """Returns the generator of a GAN as a torch module, and checks it against the samples that the run evaluates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch
@@ -41,10 +39,10 @@ class ToDataUnits:
         return self.scaling.on(x.device).restored(x.reshape(len(x), *self.form.shape)).reshape(x.shape).to(x.dtype)
 
 
-def generator_module(sampler: Sampler, number: int = 0) -> nn.Module:
-    """Copy one of a sampler's generators to the host, as the class that the experiment has named."""
+def generator_module(sampler: Sampler) -> nn.Module:
+    """Copy the first of a sampler's generators to the host, as the class that the experiment has named."""
     generator = deep_copy(sampler.generator).cpu()
-    load_into(generator, sampler.tensors[number])
+    load_into(generator, sampler.tensors[0])
     module = generator.module if isinstance(generator, PlainGenerator) else generator
     if sampler.form.output != "linear" or sampler.scaling is not None:
         module.register_forward_hook(ToDataUnits(sampler.form, sampler.scaling))

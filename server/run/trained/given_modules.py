@@ -1,7 +1,5 @@
 """Lets a script export a run by its folder if it still has the module, but no longer the experiment or the result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps

@@ -3,8 +3,6 @@
 Peers that have not reached a consensus can each be accurate, while the mean of their weights is no better than chance.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import inf, isfinite
@@ -124,7 +122,7 @@ def _score_state(
     if samples is None:
         evaluation = next(each for each in federation.evaluations if each.split == "validation")
     else:
-        evaluation = Evaluation("validation", subset(dataset.x, samples), dataset.y[samples]).on(device)
+        evaluation = Evaluation("validation", subset(dataset.x, samples), subset(dataset.y, samples)).on(device)
     state = {name: canonical(value.to(device)) for name, value in state.items()}
     parts = federation.evaluation_blocks(len(evaluation.y))
     values = torch.cat([measure_samples(federation, state, evaluation, part, round)[measure] for part in parts])

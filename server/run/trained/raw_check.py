@@ -11,8 +11,6 @@ and the outputs of `result.model()` for raw inputs with those of the bare module
 reports that result, or else compares the saved model's loss on the whole test set with that of the last round.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isclose, isfinite
 from pathlib import Path
@@ -83,7 +81,8 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
     unused_folder = Path()  # computing outputs reads no file of the run
     trained = TrainedModel(module, preparation, unused_folder)
-    raw_x = raw_x.float() if preparation.model_scaling.inputs else raw_x
+    if preparation.model_scaling.inputs:  # the module takes the samples of `load_data`
+        raw_x = preparation.scaling.on(raw_x.device).scaled(raw_x) if preparation.scaling else raw_x.float()
     return RawCheck(_compare_outputs(trained, raw_x, prepared_x), is_repeatable)
 
 

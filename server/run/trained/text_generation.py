@@ -1,7 +1,5 @@
 """Generates text for prompts with the model of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +11,8 @@ from torch import nn
 from fedgen.data.intake import SKIP, row_numbers
 from fedgen.data.language.chat_format import ChatFormat, Decoding
 from fedgen.data.language.conversations import Conversation
-from fedgen.data.language.prompts import Prompts, Record
+from fedgen.data.language.prompt_records import Record
+from fedgen.data.language.prompts import Prompts
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.machine.random_generator import isolated_rng, seed_rng

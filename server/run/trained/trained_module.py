@@ -1,7 +1,5 @@
 """Returns a model of a run as a torch module that takes raw inputs."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.files.tensor_reading import read_tensors
 from fedgen.models.hub.task_modules import inner_model, without_wrapper
 from fedgen.server.run.resuming.run_record import Recorded
-from fedgen.server.run.resuming.training_code import deferring_training_code
+from fedgen.server.run.resuming.training_code import deferring_training_code, without_script
 from fedgen.server.run.trained.trained_model import trained_model
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment
@@ -59,7 +57,7 @@ def embedding_factor(preparation: Preparation) -> float:
 
 def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
     """Load a model as `Result.model` describes."""
-    with deferring_training_code(folder, client):
+    with deferring_training_code(folder, client), nullcontext() if like is None else without_script():
         return _load_module(folder, client, best, like)
 
 
@@ -101,8 +99,15 @@ def _check_objects(folder: Path, experiment: Experiment) -> None:
 
 
 def standardising(module: nn.Module, preparation: Preparation) -> AbstractContextManager[object]:
-    """Make the module take raw inputs. Leaving the returned context undoes that."""
-    if preparation.scaling is None and not preparation.unit_norm and embedding_factor(preparation) == 1:
+    """Make the module take raw inputs. Leaving the returned context undoes that.
+
+    A module that carries its scaling takes the samples of `load_data`, whose narrow columns are shifted already.
+    """
+    if (
+        (preparation.scaling is None or preparation.model_scaling.inputs)
+        and not preparation.unit_norm
+        and embedding_factor(preparation) == 1
+    ):
         return nullcontext()
     return module.register_forward_pre_hook(Standardise(preparation), prepend=True, with_kwargs=True)
 

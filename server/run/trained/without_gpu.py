@@ -1,7 +1,5 @@
 """Lets commands read a GPU run on the host, although its custom model may name a GPU."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

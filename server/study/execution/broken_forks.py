@@ -1,7 +1,5 @@
 """Notices that the forked process of a study cannot do what the study's own process can."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

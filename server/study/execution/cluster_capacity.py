@@ -4,8 +4,6 @@ Each run has a coordinating process on the *head*, the machine that runs the stu
 The number of concurrent runs is limited by the head's memory, the nodes' memory, and their CPUs or GPUs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import ceil
 from types import ModuleType

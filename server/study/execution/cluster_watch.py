@@ -1,7 +1,5 @@
 """Follows the size of a study's cluster from a process of its own, as the study's process must stay able to fork."""
 
-from __future__ import annotations
-
 from functools import partial
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Prepares a run for the process that will execute it, which needs the same custom code as the study."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The messages that a run's process sends to its study. `name` is always the name of the run."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
@@ -71,6 +69,22 @@ class RunWarning:
 @dataclass(frozen=True)
 class DataSummary(TerminalMessage):
     """How a run has read the user's data. A study shows each of its lines for one run only."""
+
+
+@dataclass(frozen=True)
+class GpuPlan:
+    """So many runs with the memory plan of this one may share its GPU."""
+
+    name: str
+    fitting: int
+
+
+@dataclass(frozen=True)
+class GivesWay:
+    """A run's process is about to end, as the run has `lacked_memory` on a shared GPU, or else plans to use more."""
+
+    name: str
+    lacked_memory: bool
 
 
 RunMessage = Progress | RunEvent | RunWarning | TerminalMessage | Ended

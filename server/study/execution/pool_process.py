@@ -8,8 +8,6 @@ A process starts in the first of these ways that is possible:
 3. *Spawned* as a new interpreter, which inherits nothing and imports the user's code again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket
@@ -26,7 +24,7 @@ from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, for
 from fedgen.server.pools.local.fork_server import fork_server, has_fresh_server, spawn
 from fedgen.server.pools.local.fork_watch import ForkWatch
 from fedgen.server.pools.pool import Share
-from fedgen.server.study.execution.messages import Progress, RunMessage
+from fedgen.server.study.execution.messages import GivesWay, GpuPlan, Progress, RunMessage
 from fedgen.server.study.execution.preloading import await_preloading
 from fedgen.server.study.execution.process_loop import ProcessCall, RunJob, main
 
@@ -72,10 +70,10 @@ class PoolProcess:
         with suppress(OSError), leaving_objects_out():  # the process may have died, which `receive` notices
             self.connection.send(message)
 
-    def receive(self) -> RunMessage | None:
+    def receive(self) -> RunMessage | GpuPlan | GivesWay | None:
         """Return the next message, or None if the process has died."""
         try:
-            message: RunMessage = self.connection.recv()
+            message: RunMessage | GpuPlan | GivesWay = self.connection.recv()
         except EOFError, OSError:
             return None
         self.has_loaded_data = self.has_loaded_data or isinstance(message, Progress)

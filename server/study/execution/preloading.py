@@ -1,7 +1,5 @@
 """Imports the plotting libraries while a study waits for its runs."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

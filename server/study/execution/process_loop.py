@@ -4,8 +4,6 @@ The study sends it a `RunJob` at a time over a socket. It answers with progress 
 The user's *project* is the custom code of the experiment, with its variables and objects.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -39,6 +37,7 @@ from fedgen.server.store.file_names import PRIVACY, RESOLVED
 from fedgen.server.store.moved_project import as_overrides, find_moves
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.superseded import supersede
+from fedgen.server.study.execution.gpu_sharing import GpuShare, sharing_gpu
 from fedgen.server.study.execution.messages import Ended, MessageSender, format_leading_metric
 from fedgen.settings.text_encoding import changed_encoding
 
@@ -61,6 +60,7 @@ class RunJob:
         hides_test_metrics: Whether test metrics are kept out of the progress messages.
         code: The identity of the user's code when the study started, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
+        gpu_share: The terms on which it shares that GPU with other runs. They are added when the job is sent.
         has_stored_data: Whether a stored run of the study has read the same files.
         claims: The study's claim to its folder, without which the run must write nothing.
         verdict_folder: Where the study's processes share their comparisons with workers. It is added with the snapshot.
@@ -81,6 +81,7 @@ class RunJob:
     verdict_folder: Path | None = None
     study_project: StudyProject | None = None
     has_stored_data: bool = False
+    gpu_share: GpuShare | None = None
 
 
 @dataclass(frozen=True)
@@ -129,6 +130,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
             copying_output(sender.on_output),
             reporting_to(sender.on_preparation),
             sending_warnings_to(sender.on_warning),
+            sharing_gpu(job.name, job.gpu_share, connection),
         ):
             result = _start_or_resume(job, sender)
     except (RunFailed, RunStopped) as ended:

@@ -5,8 +5,6 @@ A forked process inherits the variables of the user's modules, and needs only th
 worker needs the variables too. These may be large, so they are collected only when such a process needs them.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import weakref

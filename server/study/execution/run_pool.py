@@ -1,18 +1,19 @@
 """Distributes the runs of a study over a pool of processes.
 
 A *member* is a process of the pool, and executes one run at a time. `RunPool.run` gives each member a run, forwards its
-messages, and gives it the next run when one ends. It also handles three events:
+messages, and gives it the next run when one ends. It also handles four events:
 
 - A member dies. A new one tries its run again.
 - A forked member hangs or cannot load the data, as some libraries do not survive a fork. A spawned one takes over.
 - Nodes join or leave the cluster. After `fill_cluster`, the number of members follows the room that it has.
+- Runs that share a GPU report their size, or give way (`gpu_sharing.py`). The number of members follows that too.
 """
-
-from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from itertools import cycle, islice
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Self
@@ -24,13 +25,26 @@ from fedgen.server.pools.pool import Interrupt, Share, cores
 from fedgen.server.study.execution.broken_forks import ForkExaminer
 from fedgen.server.study.execution.cluster_capacity import RunSize, measure_run
 from fedgen.server.study.execution.cluster_watch import DEMAND_NOTE, ClusterWatch
+from fedgen.server.study.execution.gpu_sharing import GpuSharing
 from fedgen.server.study.execution.job_delivery import POLL_INTERVAL_S, may_use_ray, verify_custom_code, with_snapshot
-from fedgen.server.study.execution.messages import TOPICS_OF_ALL_RUNS, DataSummary, Ended, RunMessage, TerminalMessage
+from fedgen.server.study.execution.messages import (
+    TOPICS_OF_ALL_RUNS,
+    DataSummary,
+    Ended,
+    GivesWay,
+    GpuPlan,
+    RunEvent,
+    RunMessage,
+    TerminalMessage,
+)
 from fedgen.server.study.execution.pool_process import PoolProcess
 from fedgen.server.study.execution.process_loop import ProcessCall, RunJob
 
 MAX_ATTEMPTS = 2
 """The number of attempts for a run whose process dies."""
+
+SHARING_NOTE = "runs with small memory plans share a GPU, so that up to {at_once} run at once"
+LACKED_MEMORY = "its shared GPU has run out of memory; it will continue from its last checkpoint with a GPU to itself"
 
 Listener = Callable[[RunMessage], None]
 
@@ -38,16 +52,20 @@ Listener = Callable[[RunMessage], None]
 class RunPool:
     """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their messages.
 
-    If there are several processes, each gets one of the jobs' `gpus`, in round-robin order.
+    If there are several processes, each gets one of the jobs' `gpus`, in round-robin order. With `sharing`, further
+    processes start as far as the GPUs have room.
     """
 
-    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener) -> None:
+    def __init__(
+        self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener, sharing: GpuSharing | None = None
+    ) -> None:
         self.waiting = deque(jobs)
         self.at_once = min(at_once, len(jobs))
         self.listener = listener
         self._shown_notes: set[str] = set()
         self._shown_summary_lines = 0
         self._cluster: ClusterWatch | None = None
+        self._sharing = sharing
 
         # Stops and failures.
         self._interrupt = Interrupt()  # until `fill_cluster` or `run` gets that of the study
@@ -62,9 +80,10 @@ class RunPool:
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
         gpus = max((job.gpus for job in jobs), default=0)
         divides_gpus = gpus > 0 and self.at_once > 1
-        self.members = [
-            self._start_member(gpu=number % gpus if divides_gpus else None) for number in range(self.at_once)
-        ]
+        self._gpus: Sequence[int | None] = range(gpus) if divides_gpus else [None]
+        self.members = [self._start_member(gpu) for gpu in islice(cycle(self._gpus), self.at_once)]
+        if sharing is not None:
+            self.at_once = sharing.at_once
 
     def __enter__(self) -> Self:
         return self
@@ -87,6 +106,7 @@ class RunPool:
                 self._stop_runs()
             self._attend_to(busy)
             self._follow_cluster()
+            self._fill_gpus()
 
     def _attend_to(self, busy: Sequence[PoolProcess]) -> None:
         """Wait briefly, then handle one message of each member that has any, and check whether the others hang."""
@@ -113,6 +133,9 @@ class RunPool:
 
     def _receive_from(self, member: PoolProcess, job: RunJob) -> None:
         message = member.receive()  # None if the process has died
+        if isinstance(message, GpuPlan | GivesWay):
+            self._on_gpu_message(member, job, message)
+            return
         is_broken_fork = not self._is_stopping and self._fork_examiner.has_failed_because_forked(
             member, message, job.experiment, self._interrupt
         )
@@ -145,7 +168,7 @@ class RunPool:
     def _on_run_ended(self, member: PoolProcess, message: Ended) -> None:
         """Give the member the next run, or let it exit if there is no run or no room."""
         member.job = None
-        if self._can_start_run():
+        if self._can_start_run() and self._has_room_on(member.gpu):
             if message.has_changed_variables:
                 member.send(None)
                 member.await_exit()
@@ -153,6 +176,9 @@ class RunPool:
             self._assign(member, self.waiting.popleft())
         else:
             member.send(None)  # it exits, and leaves its Ray workers to the others
+            if self._sharing is not None:  # the next run may need its memory
+                member.await_exit()
+                self.members.remove(member)
             self._share_cores()
         self.listener(message)
 
@@ -179,6 +205,9 @@ class RunPool:
         """Send a member its run with a snapshot of the user's code. Raises WorkerDiffers if that acts differently."""
         job = member.job
         assert job is not None
+        if self._sharing is not None:
+            others = [run for run in self._runs_on(member.gpu) if run != job.name]
+            job = replace(job, gpu_share=self._sharing.admit(job.name, others))
         job_with_snapshot = with_snapshot(job, member)
         if member.needs_verification and job.study_project is not None:
             note = verify_custom_code(job.study_project, member, job_with_snapshot, self._interrupt)
@@ -220,6 +249,42 @@ class RunPool:
         successor = self._start_member(member.gpu)
         self.members[self.members.index(member)] = successor
         return successor
+
+    # Sharing GPUs.
+
+    def _runs_on(self, gpu: int | None) -> list[str]:
+        return [member.job.name for member in self.members if member.job is not None and member.gpu == gpu]
+
+    def _has_room_on(self, gpu: int | None) -> bool:
+        """Return whether the next run may start on this GPU. No other overtakes it, so a large one gets its turn."""
+        return self._sharing is None or self._sharing.has_room(self.waiting[0].name, self._runs_on(gpu))
+
+    def _fill_gpus(self) -> None:
+        """Start waiting runs in new members, each on the GPU with the fewest runs that has room."""
+        while self._sharing is not None and self._can_start_run():
+            with_room = [gpu for gpu in self._gpus if self._has_room_on(gpu)]
+            if not with_room:
+                return
+            gpu = min(with_room, key=lambda gpu: len(self._runs_on(gpu)))
+            job = self.waiting.popleft()
+            if self._runs_on(gpu):
+                self._note_once(job, Note(SHARING_NOTE.format(at_once=self.at_once), Topic.COMMON))
+            self.members.append(self._start_member(gpu))
+            self._assign(self.members[-1], job)
+
+    def _on_gpu_message(self, member: PoolProcess, job: RunJob, message: GpuPlan | GivesWay) -> None:
+        assert self._sharing is not None
+        self._sharing.learn(message)
+        if isinstance(message, GpuPlan):
+            return
+        member.end()
+        self.members.remove(member)
+        if self._is_stopping:
+            self.listener(Ended(job.name, "stopped"))
+            return
+        self.waiting.appendleft(job)
+        if message.lacked_memory:
+            self.listener(RunEvent(job.name, LACKED_MEMORY))
 
     # Following the size of a cluster.
 

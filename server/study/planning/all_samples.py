@@ -1,7 +1,5 @@
 """Hashes an object with all samples of its data sets, of which its fingerprint covers only a few."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import Any

@@ -4,8 +4,6 @@ A reference such as "object:data-3fa9c1d2e4b5" covers a few samples of each data
 share one, they are hashed in full. Those that differ get a part of that hash too: "object:data_81d07c55-3fa9c1d2e4b5".
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

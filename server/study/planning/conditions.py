@@ -4,8 +4,6 @@ A *condition* is a table of settings in `sweep.when` or `sweep.skip`. A run's va
 or else from the `common` tables that all runs share. `source` names the experiment's file in messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from types import MappingProxyType

@@ -4,8 +4,6 @@
 key: value} that the sweep sets for one run (`points.py`). Points that give equal experiments share one run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import sys
@@ -17,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from fedgen.basics.json_types import Table
 from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import MOST_SHOWN, SettingError
+from fedgen.files.keys import get
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
 from fedgen.server.store.moved_project import Paths
@@ -31,8 +30,11 @@ from fedgen.server.study.planning.points import (
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.planning.swept_names import with_default_names, with_own_parameters
 from fedgen.server.study.planning.trials import Entry, assign_roles
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.data_defaults import BY_FOLDER
+from fedgen.settings.experiment import Experiment, written_by_user
 from fedgen.settings.parsing import experiment_of, with_overrides
+from fedgen.settings.predicates import may_scale_declared_targets
+from fedgen.settings.sections import DataSection
 
 MAX_NAME_LENGTH = 120
 
@@ -82,13 +84,18 @@ def plan_runs(
     named_points = _name_points([point for _, point in combinations], sweep)
     errors = _PointErrors(source)
     entries = []
+    valid = []
     for (combination, _), (name, point) in zip(combinations, named_points, strict=True):
         try:
             settings = with_own_parameters(point, tables, common) if keeps_parameters else point
-            experiment = _build_experiment(tables, source, settings if merges_tables else with_default_names(settings))
+            settings = settings if merges_tables else with_default_names(settings)
+            valid.append((combination, name, point, settings, _build_experiment(tables, source, settings)))
         except SettingError as error:
             errors.add(name, error)
-            continue
+    needs_ranges = _would_scale_differently([experiment for *_, experiment in valid])
+    for combination, name, point, settings, experiment in valid:
+        if needs_ranges and may_scale_declared_targets(experiment.model_dump()):
+            experiment = _build_experiment(tables, source, {"data.measure_targets": False, **settings})
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         run = runs.setdefault(run_id, PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment))
         label = experiment.experiment.label
@@ -105,6 +112,13 @@ def plan_runs(
     return [replace(run, roles=roles.get(run.id, ())) for run in runs.values()]
 
 
+def _would_scale_differently(experiments: Sequence[Experiment]) -> bool:
+    """Return whether plain runs would measure the targets that private runs scale by their declared range."""
+    from fedgen.federation.data.scaling_constants import is_private
+
+    return len({is_private(each) for each in experiments if may_scale_declared_targets(each.model_dump())}) > 1
+
+
 def count_executed_runs(runs: Sequence[PlannedRun]) -> int:
     """Count the runs that a study executes, if the candidate of `select.at` with most runs wins in each group."""
     waiting = [run for run in runs if run.waits_for_selection]
@@ -115,7 +129,12 @@ def count_executed_runs(runs: Sequence[PlannedRun]) -> int:
 
 
 def _build_experiment(tables: Tables, source: str, point: Point) -> Experiment:
-    return experiment_of(deepcopy(dict(tables)), source, deepcopy(dict(point)))  # it changes its arguments
+    experiment = experiment_of(deepcopy(dict(tables)), source, deepcopy(dict(point)))  # it changes its arguments
+    # The runs of a sweep over the clients must have one partition, also where their number is that of the folders.
+    has_folders_as_clients = BY_FOLDER.items() <= experiment.data.partition.model_dump().items()
+    if "data.clients" in point and has_folders_as_clients and not get(written_by_user(experiment), "data.partition"):
+        return _build_experiment(tables, source, {**point, "data.partition": DataSection().partition.name})
+    return experiment
 
 
 def precheck_sweep(tables: Tables, source: str) -> None:

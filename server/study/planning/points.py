@@ -1,7 +1,5 @@
 """Enumerates the points of a sweep: the combinations of values that its runs set."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product

@@ -1,7 +1,5 @@
 """Turns swept splits, such as "data.train", into whole data sets that keep the experiment's other splits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import product
 from typing import Any

@@ -5,8 +5,6 @@ Take a grid over rule, attack and lr, with `over` = [lr] and `at` = {attack = "a
 attacks are executed only if it wins.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ cannot be hashed, only gets a note. So does a changed file that the run was not 
 other weights. Only the runs that the command plans are compared.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

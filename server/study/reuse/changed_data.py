@@ -5,8 +5,6 @@ set. Built-in readers have versions (`data.dataset.reading`), so the samples can
 That case gets its own message.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -134,8 +132,12 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
     """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
     experiment = stored_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
-    weights_reading = get(complete(stored.config, imports=False), "model.weights_reading")
-    experiment = with_values(experiment, model={"weights_reading": weights_reading})
+    as_begun = complete(stored.config, imports=False)
+    experiment = with_values(
+        experiment,
+        data={key: get(as_begun, f"data.{key}") for key in ("measure_targets", "scaling_reading")},
+        model={"weights_reading": get(as_begun, "model.weights_reading")},
+    )
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:

@@ -1,7 +1,5 @@
 """Finds the settings that the user has changed since a study began."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedgen.migrations import apply_history

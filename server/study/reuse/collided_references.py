@@ -4,8 +4,6 @@ An object has its *short* reference if it is alone, and a *long* one beside othe
 (`planning/colliding_objects.py`). So a stored run may name it in either way.
 """
 
-from __future__ import annotations
-
 from fedgen.custom import objects
 from fedgen.files.keys import get
 from fedgen.server.store.stored_run import Index, StoredRun

@@ -1,7 +1,5 @@
 """Chooses one commit of each model and data set of the Hugging Face Hub for all runs of a study."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table

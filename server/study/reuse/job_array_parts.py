@@ -4,8 +4,6 @@ With `--part 2/8`, a job executes the second of eight *parts*, in a folder of it
 each run to the number of its part. A *key* is like the run's id, but stays the same if the study gets more rounds.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warns if a study keeps the defaults or the plan of the earlier version of fedgen that began it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

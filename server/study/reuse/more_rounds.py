@@ -4,8 +4,6 @@ If it may not, a new run of the full length stands beside the short one. That wo
 again, so such a study is refused.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

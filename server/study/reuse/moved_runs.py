@@ -4,8 +4,6 @@ The ids, the index and the tables of a study keep the paths with which it began.
 and executes its runs with the present ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import PurePath

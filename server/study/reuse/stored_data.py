@@ -1,7 +1,5 @@
 """Lets further runs of a study read their files as its stored runs did."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 from dataclasses import replace

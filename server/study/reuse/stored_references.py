@@ -1,7 +1,5 @@
 """Keeps the references by which a study names its Python objects, if their hashes have changed in an accepted way."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

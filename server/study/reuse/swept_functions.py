@@ -1,7 +1,5 @@
 """Recognises the swept functions and classes of a study whose bytecode another version of Python has hashed."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping

@@ -4,8 +4,6 @@ An attack's `table` is its value of `byzantine.attack`, such as {"name": "sign_f
 has a `schedule`, which describes the replies in its runs without an attack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import SimpleNamespace
 

@@ -11,8 +11,6 @@ attackers, measure this for one trigger: that of the experiment's own backdoor, 
 - A custom subclass of `Backdoor` whose parameters ask for another trigger is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 

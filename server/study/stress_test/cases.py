@@ -6,8 +6,6 @@
 - (UNATTACKED, attack): how often a clean model meets the goal of an attack such as a targeted label flip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from fedgen.basics.json_types import Table

@@ -1,7 +1,5 @@
 """Describes the conditions under which the scores of a stress test hold. Only a Flower app has `plan.schedule`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from fedgen.server.compare.runs import Run

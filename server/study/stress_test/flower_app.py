@@ -4,8 +4,6 @@ An unset f becomes the most attackers that any round samples, or the most that t
 cohort. The result's "mean" is the app's own strategy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low

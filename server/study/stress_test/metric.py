@@ -1,7 +1,5 @@
 """Chooses the metric that a stress test scores, and its better direction. A request names them as "NAME:min"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 

@@ -7,8 +7,6 @@ A *case* is a pair (rule, attack), and has one run per seed. Three things can go
 - The whole test is *inconclusive*, as the honest clients alone learn too little for any harm to show.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from statistics import fmean

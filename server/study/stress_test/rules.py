@@ -9,8 +9,6 @@ For example, with two attackers in a round, "nnm+median" becomes:
     {"aggregation.f": 2, "aggregation.rule": "median", "aggregation.wrappers": ["nnm"]}
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any

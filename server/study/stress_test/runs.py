@@ -3,8 +3,6 @@
 A *case* is a pair (rule, attack), and has one run per seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace

@@ -14,8 +14,6 @@ A case's `Score` collects the final metric of its runs, and anything that went w
 leaves out the warnings that the test provokes on purpose, such as that the mean withstands no attack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

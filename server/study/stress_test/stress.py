@@ -5,8 +5,6 @@ A *case* is a pair (rule, attack). `run_stress` plans the cases (`cases.py`), ex
 without an attack, which reveals them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
@@ -91,7 +89,7 @@ def stress(
         quick: Run about half of the suite, for at most 60 rounds.
         overrides: Values that replace those of the experiment, by dotted key.
         out: The folder of the test. Runs that it already holds are reused. Default: runs/NAME-stress.
-        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs.
+        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, and at most four per GPU.
         rerun_changed: Repeat the existing runs whose settings, data, input files or code have changed, and keep the
             others. The superseded runs move to a subfolder. Without it, changed runs are refused.
         accept_code: Keep existing runs although the user's code, or variables that it reads, have changed. The runs

@@ -1,7 +1,5 @@
 """The versioned suite of attacks of `fedgen stress`, and the types that describe a test."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

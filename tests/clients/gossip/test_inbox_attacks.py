@@ -1,7 +1,5 @@
 """Attacks on single inboxes: a reference of one receiver, different messages for different neighbours, one hash."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Published data sets from the publishers' own files, of which the tests write small ones, and from OpenML."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import tarfile

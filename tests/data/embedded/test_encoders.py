@@ -1,7 +1,5 @@
 """Features of files, encoders, and the embeddings that are kept."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Encoders and GGEUR compute on the GPU of an experiment, with the results of the host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Conversations become tokens with targets for the answers; language models train on them and generate text."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """Instruction data is read in the usual layouts and formats, and a bad line is named."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

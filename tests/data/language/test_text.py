@@ -1,7 +1,5 @@
 """Text to embeddings: the data set text with an encoder of the user's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

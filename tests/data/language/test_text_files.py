@@ -60,7 +60,9 @@ def folder(tmp_path):
 
 
 @pytest.fixture
-def experiment(request, folder):
+def experiment(request, folder, monkeypatch, tmp_path_factory):
+    monkeypatch.chdir(tmp_path_factory.mktemp("working"))  # the project has folders `clients` and `tests` too
+
     def create(name, data=(), **keys):
         model = {"name": "gpt", "width": 8, "layers": 1, "heads": 1} if name == "corpus" else {"name": Classifier}
         dataset = {"name": name, "tokenizer": f"{__name__}:Words", "length": 4, **keys}

@@ -1,7 +1,5 @@
 """Texts as tokens, and the language models that learn from them."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import math

@@ -1,7 +1,5 @@
 """A torch Dataset is read when a batch needs it, with seeded random transforms."""
 
-from __future__ import annotations
-
 import pickle
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Image folders are scanned and measured once: by the coordinator of a run, and by the first run on a machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

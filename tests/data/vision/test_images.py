@@ -1,7 +1,5 @@
 """A picture is what a person sees, whatever the format of its file. The right pixels are those that were saved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Images that are kept as bytes or read on demand give the same runs as images that are held as float32."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """Images are standardised per channel and only once; stored runs keep their per-pixel scaling."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

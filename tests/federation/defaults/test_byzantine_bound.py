@@ -1,7 +1,5 @@
 """An unset `aggregation.f` follows the attackers, and a warning says if f is too low."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The settings of a data set that follow from a pretrained model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Settings that a method suggests: it learns with nothing set but its name, or the run says that it has not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

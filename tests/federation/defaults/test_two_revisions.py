@@ -1,7 +1,5 @@
 """A run whose model and encoder are two commits of one repository."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A custom module must not read the tokens that it predicts, and its tied head stays frozen under adapters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The trial that finds the head of a custom module."""
 
-from __future__ import annotations
-
 import pytest
 from torch import Tensor, nn
 from torch.nn.utils import prune

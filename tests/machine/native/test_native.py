@@ -1,8 +1,6 @@
 """The native engine: against the reference engine on networks of any form, the same bits in any block, and what it
 refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise

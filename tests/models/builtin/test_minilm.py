@@ -1,7 +1,5 @@
 """MiniLM comes from its publisher on the hub, and gives the numbers that it always gave."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

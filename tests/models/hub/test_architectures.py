@@ -1,7 +1,5 @@
 """Tiny random models of current architectures train, generate and export as they do in transformers and peft."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

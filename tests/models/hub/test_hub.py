@@ -1,7 +1,5 @@
 """Pretrained models by their names; most tests save small ones in folders, and need the packages of the extra "hub"."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

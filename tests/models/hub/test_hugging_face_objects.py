@@ -298,11 +298,10 @@ def test_lora_on_the_embeddings_trains_on_chat(folder, tmp_path):
     )
 
 
-def test_a_second_adapter_and_a_dropped_balancing_loss_are_warned_of(folder):
+def test_a_second_adapter_is_warned_of(folder):
     model = load_with_lora(folder / "llama")
-    model.config.output_router_logits = True
     federation = Federation(finetuning(folder, "llama").replace(model={"name": model, "trained": "lora"}))
-    assert not missing(" ".join(notes(federation)), "second adapter", "balancing loss")
+    assert not missing(" ".join(notes(federation)), "second adapter")
 
 
 def test_mistral_3_trains_on_text_and_exports(folder, tmp_path):

@@ -1,7 +1,5 @@
 """Pretrained models are loaded once, probed once and saved piece by piece; their memory is planned without weights."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

@@ -1,7 +1,5 @@
 """LoRA trains what peft trains, and adapters pass between fedgen and peft. Heads are kept only for their classes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

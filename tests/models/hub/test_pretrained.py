@@ -1,7 +1,5 @@
 """Models and tokenizers of Hugging Face's transformers; the tests need that package."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Classes as words in the gap of a prompt; small models with random weights stand for real ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -61,6 +61,7 @@ print(json.dumps(report))
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_stored_runs_resume_corrected_with_a_warning_and_keep_their_head(tmp_path, tmp_path_factory):
     (save_language_models(tmp_path) / "script.py").write_text(SCRIPT)
 

@@ -1,7 +1,5 @@
 """Runs with compression: error feedback, CHOCO-SGD, traffic, attacks, and what is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every compressor equals a plain implementation of its paper, and its messages have the stated length."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import ceil, floor, log2, sqrt
 

@@ -1,7 +1,5 @@
 """Distributions, availability and traces."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Client selection equals plain implementations of its papers, and reported losses bypass no protection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from math import log, sqrt

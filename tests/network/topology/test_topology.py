@@ -1,7 +1,5 @@
 """Topologies: each mixes as fast as its second eigenvalue says; errors name what is wrong with a graph."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import log
 from pathlib import Path

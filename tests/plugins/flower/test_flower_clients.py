@@ -103,6 +103,14 @@ def test_updates_are_weighted_by_num_examples_and_state_is_kept(app, run_in):
     torch.testing.assert_close({name: value - expected for name, value in end.items()}, start)
 
 
+def test_an_app_object_gives_the_run_of_its_import_path(run_in):
+    by_path = experiment()
+    method = {"name": "flower", **by_path.training.method.params, "app": modern}
+    result = run_in(experiment(training={"method": method}), "object")
+    assert result.sha256 == run_in(by_path, "path").sha256
+    assert "does not mention" not in " ".join(result.warnings)
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -139,6 +147,19 @@ def test_the_report_omits_the_partition_that_the_app_does_not_use(run_in):
     assert "Each client" in page
     assert "Data partition" not in page
     assert ">samples<" not in page
+
+
+def line():
+    x = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
+    return torch.utils.data.TensorDataset(x, x.sum(1))
+
+
+@pytest.mark.parametrize("data", [{"dataset": f"{__name__}:line"}, {"dataset": [line(), line()]}])
+def test_a_partition_that_would_follow_from_the_data_is_not_refused(data, run_in):
+    regression = experiment(data=data, model={"loss": "mean_squared_error"})
+    with pytest.raises(fedgen.SettingError, match=r"data\.partition"):
+        run_in(regression.replace(data={"partition": "iid"}))
+    assert run_in(regression).state == "completed"
 
 
 def half_frozen():

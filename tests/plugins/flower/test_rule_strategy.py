@@ -1,7 +1,5 @@
 """Rules as strategies of Flower, on a grid in memory: an unmodified ClientApp, Byzantine clients of every kind."""
 
-from __future__ import annotations
-
 import logging
 import runpy
 from collections.abc import Callable, Iterable, Iterator

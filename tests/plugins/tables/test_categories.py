@@ -1,7 +1,5 @@
 """A category is what a person reads, whichever program wrote it, in every file of a data set."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from pathlib import Path

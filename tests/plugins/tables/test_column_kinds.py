@@ -1,7 +1,5 @@
 """A kind of column is one file: it reads cells, makes features of them, and gives cells back."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

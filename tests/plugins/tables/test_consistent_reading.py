@@ -1,7 +1,5 @@
 """One table gives the same features and predictions in whatever way fedgen gets it."""
 
-from __future__ import annotations
-
 import csv
 import math
 import sys

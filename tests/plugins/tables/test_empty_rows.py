@@ -1,7 +1,5 @@
 """New samples keep their rows, also where one has nothing in it: it gets a prediction, or an error that names it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path

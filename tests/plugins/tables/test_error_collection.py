@@ -1,7 +1,5 @@
 """All mistakes of a table are told at once, with line, column and remedy."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

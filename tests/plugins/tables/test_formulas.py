@@ -1,7 +1,5 @@
 """Formulas of columns: what they give, how they are written, and where a text is none."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

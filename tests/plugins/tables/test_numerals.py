@@ -1,7 +1,5 @@
 """Numbers of a column, written by the rules of one country, are the numbers that were meant."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

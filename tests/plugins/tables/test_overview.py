@@ -1,7 +1,5 @@
 """What was understood of a table: said before a run, in its report, and by `fedgen describe`."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

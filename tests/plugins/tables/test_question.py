@@ -1,7 +1,5 @@
 """Questions about the rows of all: the answer is that of the table, and small groups or noise protect its people."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

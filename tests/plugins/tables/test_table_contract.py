@@ -1,7 +1,5 @@
 """What a schema says of a table comes back from JSON, and rows are made and judged by it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from math import sqrt

@@ -1,7 +1,5 @@
 """Test rows of a category that no training row has: a few get a note, and many are refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`fedgen run --check`, before a run, and `fedgen runs --sort`, after many."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`fedgen list` reads a stored text, and looks at the parts themselves only where it is stale."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

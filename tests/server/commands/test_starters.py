@@ -1,7 +1,5 @@
 """The files of `fedgen init --for` run as they are, and what they run learns."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tables of many runs: repeats, diverged runs and the best values."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Metrics against bytes and simulated time, and the cost of a target, in comparisons and reports."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable
 from pathlib import Path

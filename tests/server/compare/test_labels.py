@@ -1,7 +1,5 @@
 """What is printed of settings is never what is compared: equal labels stand for equal values."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What `fedgen runs` says of a folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

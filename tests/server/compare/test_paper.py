@@ -1,7 +1,5 @@
 """What a study writes for a paper: names, a table with a caption, pictures as wide as a column; and later rounds."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator
@@ -265,11 +263,12 @@ def test_methods_are_named_without_the_key_that_distinguishes_fedprox_from_fedav
 def test_method_rows_have_published_names_with_their_changed_parameters() -> None:
     """Whatever makes them: the method, its wrappers, or a proximal term."""
     whole = {"target": 100, "rank": 32, "upload": "packed", "start": "ridge"}  # as runs store them
+    ggeur = {"method": "sgd", "proximal": 0.0, "wrappers": [{"name": "ggeur", **whole}]}
     methods = {
         "FedAvg": {"method": "sgd", "proximal": 0.0, "wrappers": []},
         "FedProx": {"method": "sgd", "proximal": 0.1, "wrappers": []},
-        "GGEUR": {"method": "sgd", "proximal": 0.0, "wrappers": [{"name": "ggeur", **whole}]},
-        "GGEUR (target 50)": {"method": "sgd", "proximal": 0.0, "wrappers": [{"name": "ggeur", **whole, "target": 50}]},
+        "GGEUR variant (start ridge)": ggeur,
+        "GGEUR variant (start ridge, target 50)": {**ggeur, "wrappers": [{"name": "ggeur", **whole, "target": 50}]},
         "SCAFFOLD + worker momentum": {
             "method": "scaffold", "proximal": 0.0, "wrappers": [{"name": "worker_momentum", "beta": 0.9}]
         },

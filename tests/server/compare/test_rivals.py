@@ -1,7 +1,5 @@
 """Which cells of a table compete, and what its caption says about the settings and results that it does not show."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import product
@@ -60,7 +58,7 @@ def test_a_rule_with_its_own_rate_competes_with_the_others(rates, sentence, axes
         r"Krum & \textbf{4.00} & \textbf{5.00} & \textbf{4.00}",
     ]
     assert f"Learning rate: {sentence}" in text
-    assert len(figures(table, axes)) == 3  # one heat map, and the curves of each attack
+    assert len(figures(table, axes)) == 2  # one heat map, and the curves with a panel for each attack
 
 
 def test_a_swept_rate_remains_a_condition():

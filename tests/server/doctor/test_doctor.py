@@ -1,7 +1,5 @@
 """fedgen doctor: every check says what is wrong, and a machine without faults passes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

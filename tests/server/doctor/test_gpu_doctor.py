@@ -1,7 +1,5 @@
 """`fedgen doctor --gpu` on the mock GPU: it passes a sound one, and names each way in which one can be wrong."""
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import count

@@ -1,7 +1,5 @@
 """Pictures as lists of shapes: their axes, and what becomes of them as SVG, PDF and PNG."""
 
-from __future__ import annotations
-
 import io
 import re
 import xml.etree.ElementTree as ElementTree

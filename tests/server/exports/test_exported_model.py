@@ -1,7 +1,5 @@
 """Exported models load with torch alone: the lines of their card run where fedgen cannot be imported."""
 
-from __future__ import annotations
-
 import ast
 import csv
 import hashlib

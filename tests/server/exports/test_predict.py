@@ -1,7 +1,5 @@
 """Predictions for new samples are those of plain torch with the same preprocessing, written out by hand here."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Sequence

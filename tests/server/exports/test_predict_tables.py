@@ -1,7 +1,5 @@
 """Predictions for new rows of tables are those of plain torch with the same preprocessing, written out here."""
 
-from __future__ import annotations
-
 import csv
 import importlib
 import json

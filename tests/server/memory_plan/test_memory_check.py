@@ -1,7 +1,5 @@
 """A run whose models cannot fit into memory is refused before it starts, with the largest size that fits."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedgen import Experiment

@@ -1,7 +1,5 @@
 """Which processes are copies, and which begin anew: after threads, and after a GPU was used."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading
@@ -91,3 +89,40 @@ def test_workers_are_spawned_instead_of_forked_if_a_custom_module_has_threads(
         "its own"
     )
     assert (tmp_path / "processes" / "events.jsonl").read_text().count(why) == (kind == "anew")
+
+
+WITH_MULTIPROCESSING = """
+import multiprocessing.connection, os
+from multiprocessing.shared_memory import SharedMemory
+from fedgen.server.pools.forks import detach_descriptors, fork
+from fedgen.server.run.signals import run_guarded
+
+def use_multiprocessing():
+    process = multiprocessing.get_context("forkserver").Process(target=os._exit, args=(7,))
+    process.start()
+    process.join()
+    assert process.exitcode == 7
+    SharedMemory(create=True, size=1).unlink()  # which the resource tracker records
+
+def detached():
+    detach_descriptors(keep=lambda descriptor, mode: descriptor <= 2)
+    use_multiprocessing()
+
+# The script has a fork server, a resource tracker, and a process whose exit code it has not yet read.
+earlier = multiprocessing.get_context("forkserver").Process(target=os._exit, args=(3,))
+earlier.start()
+multiprocessing.connection.wait([earlier.sentinel])
+"""
+
+IN_FORK = "assert fork({}).wait() == 0; earlier.join(); assert earlier.exitcode == 3; use_multiprocessing()"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [IN_FORK.format("use_multiprocessing"), IN_FORK.format("detached"), "run_guarded(); use_multiprocessing()"],
+    ids=["worker", "detached", "guarded"],
+)
+def test_a_fork_and_its_script_can_both_use_multiprocessing(code: str, tmp_path: Path) -> None:
+    """A DataLoader with workers does so."""
+    done = forked.python(WITH_MULTIPROCESSING + code, tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")

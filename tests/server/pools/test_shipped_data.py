@@ -1,7 +1,5 @@
 """Data sets that the coordinator sends to workers."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from typing import Any

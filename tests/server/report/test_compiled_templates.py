@@ -1,7 +1,5 @@
 """Templates are compiled once, and pages are the same whatever lies where their compiled form is kept."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

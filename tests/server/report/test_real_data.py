@@ -1,7 +1,5 @@
 """Reports, results and observers get no real sample or single cell of the user's data, unless a setting asks."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The report: built from whole, half and hostile run folders, and read back as HTML and XML."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

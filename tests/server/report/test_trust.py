@@ -1,7 +1,5 @@
 """Whom a rule trusts reaches the logs and the report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

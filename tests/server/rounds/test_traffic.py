@@ -1,7 +1,5 @@
 """Bytes and messages of a run are those of the network that it describes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

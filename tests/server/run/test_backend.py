@@ -1,7 +1,5 @@
 """`runtime.backend = "auto"`: where a run trains, why, and that it is said."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

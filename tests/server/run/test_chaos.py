@@ -1,7 +1,5 @@
 """Workers killed on purpose; `benchmarks.survival` compares the results."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The best round and the early end of a run: chosen by validation, the same after any interruption."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from math import isfinite

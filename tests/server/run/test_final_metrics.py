@@ -1,7 +1,5 @@
 """What a run says of its numbers: of the last evaluated round, and never one word for three things."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """A run whose process is ended by something else ends as failed, with its line, its result and its report."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A run's life: folder, stops, resumes, damaged checkpoints, end states and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,9 +1,7 @@
 """Runs in a notebook: cards, the live view, parts that `__main__` defines, errors in one line.
 
-The tests marked `notebook` execute notebooks; CONTRIBUTING.md says how to run them.
+The tests marked `notebook` execute notebooks; `make extratest` runs them.
 """
-
-from __future__ import annotations
 
 import pickle
 import signal
@@ -184,7 +182,7 @@ def test_cells_that_do_not_compile_are_left_out_and_the_last_definition_counts(m
         "x = 2",
         "def y(later):\n    return x + later",
     ]
-    monkeypatch.setattr("fedgen.server.store.own_sources.main_texts", lambda: cells)
+    monkeypatch.setattr("fedgen.server.store.own_sources.script.main_texts", lambda: cells)
     assert main_code(["y"]) == "x = 2\ndef y(later):\n    return x + later\n"
     cells.append("x = 2")  # the cell runs once more
     assert main_code(["y"]) == "x = 2\ndef y(later):\n    return x + later\n"

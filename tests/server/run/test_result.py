@@ -1,7 +1,5 @@
 """`Result.open`: what `run` returned, read from its folder; also where the run has not ended."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A run in what it finds around it: modules, signals, variables and threads of the process that calls it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -104,6 +102,16 @@ AROUND: dict[str, Callable[[], AbstractContextManager[object]]] = {
         lambda: torch.use_deterministic_algorithms(True), lambda: torch.use_deterministic_algorithms(False)
     ),
 }
+
+
+@pytest.mark.skipif(Kernels.present().stored_precisions is None, reason="this torch does not tell what is inherited")
+def test_precisions_still_inherit_after_a_run(tmp_path: Path) -> None:
+    with restoring_torch_settings():
+        for library in LIBRARIES:
+            library.fp32_precision = "none"
+        run(small(), tmp_path / "run")
+        torch.backends.fp32_precision = "tf32"
+        assert {library.fp32_precision for library in LIBRARIES} == {"tf32"}
 
 
 @pytest.mark.parametrize("around", AROUND)

@@ -1,7 +1,5 @@
 """Exported generators: what a folder holds, that it loads almost anywhere, and that damage is named."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """One generator is judged, saved, sampled and exported, of the last and of the best round, in the data's own units."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Exported generators draw with torch alone, and what they draw is what fedgen draws."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

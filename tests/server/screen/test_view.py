@@ -1,7 +1,5 @@
 """The views: what they print at 80 and 40 columns, in a log, and for records of any shape."""
 
-from __future__ import annotations
-
 import io
 import math
 import sys

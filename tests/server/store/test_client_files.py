@@ -1,7 +1,5 @@
 """Client state in files: the same bits as in memory, whatever happens to the run, its folder or the disk."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

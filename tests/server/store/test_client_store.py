@@ -1,7 +1,5 @@
 """What clients keep, against a plain dictionary; memory that is used again."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from unittest.mock import patch

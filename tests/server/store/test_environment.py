@@ -1,7 +1,5 @@
 """The commit that a run notes where fedgen runs from a checkout."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

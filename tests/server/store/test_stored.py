@@ -1,7 +1,5 @@
 """What released states stored opens whole, and goes on as it would have done there."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

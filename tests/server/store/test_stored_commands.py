@@ -1,7 +1,5 @@
 """Every command on every kind of run that a released state has stored: it works, or says why it does not apply."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

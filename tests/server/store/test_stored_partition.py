@@ -1,7 +1,5 @@
 """Every run keeps whose the samples were, as the partition `file` reads it."""
 
-from __future__ import annotations
-
 import json
 from gzip import decompress
 from pathlib import Path

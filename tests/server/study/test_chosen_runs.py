@@ -1,7 +1,5 @@
 """The runs that validation has chosen go on alone, and stay the chosen ones."""
 
-from __future__ import annotations
-
 import csv
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tables of studies say in which rows more clients were Byzantine than the rule was told to withstand."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """With `select.at`, candidates run only at some swept values, and each winner at all."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Studies: which runs a sweep asks for, and what becomes of them when some fail, are killed, or are added."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A study whose clients are judged on samples of their own shows how the worst of them do."""
 
-from __future__ import annotations
-
 import csv
 import re
 from pathlib import Path

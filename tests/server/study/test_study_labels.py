@@ -1,7 +1,5 @@
 """What a study calls its settings and their values, wherever a person reads of them."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 from collections.abc import Iterator

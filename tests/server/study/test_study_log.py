@@ -1,7 +1,5 @@
 """What `fedgen sweep` writes into a log: runs that begin, progress now and then, lost workers at once."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """SPSA's Triton kernel without a GPU: interpreted, compiled, and replaced where it does not work."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The deferred engine: against plain steps, its sums against its rows, and where it is chosen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

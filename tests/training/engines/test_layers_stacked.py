@@ -1,7 +1,5 @@
 """Every layer of the stacked engine against torch's own forward and backward, by being registered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

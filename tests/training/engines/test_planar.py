@@ -1,7 +1,5 @@
 """The engine "planar", which trains on channels-first images, and when "auto" chooses it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Convolutions as matrix products, beside torch's own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
@@ -12,7 +10,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fedgen.training.engines.cuda_graphs import AsProducts, convolving_on
+from fedgen.training.engines.convolution_products import AsProducts, convolving_on
 
 
 class NoConvolutions(TorchDispatchMode):

@@ -1,7 +1,5 @@
 """Engine "sequential": what one client's training leaves for the next one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

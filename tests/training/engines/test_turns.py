@@ -151,7 +151,7 @@ def test_a_clients_random_numbers_do_not_depend_on_its_block(engine: str) -> Non
     model = gan()
     together = task_of(model, [4, 9, 6], Sgd(lr=0.1), 2)
     taken = slice(1, 2)
-    batches = replace(together.batches, index=together.batches.index[taken], sizes=together.batches.sizes[taken])
+    batches = replace(together.batches, table=together.batches.index[taken], sizes=together.batches.sizes[taken])
     alone = replace(
         together,
         start=together.start[taken],

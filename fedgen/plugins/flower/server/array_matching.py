@@ -4,8 +4,6 @@ Arrays match by name or by the order of their shapes, and may be a part of the m
 arrays that were zeros at first, bypass the attack and the rule, as do integers, bytes, lists and long strings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

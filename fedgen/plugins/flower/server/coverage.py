@@ -1,7 +1,5 @@
 """The note that says what the attack and the rule cover in an app's replies, and what bypasses them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Reads the pyproject.toml of a Flower app as the tables of an experiment."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `Grid` through which a ServerApp reaches its simulated nodes, which run on the workers of a pool."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from collections import Counter

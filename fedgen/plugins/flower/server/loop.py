@@ -4,8 +4,6 @@ Workers start before the ServerApp is imported, so that forks inherit nothing fr
 model are placeholders.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Reads the metrics and the global arrays of a ServerApp from the objects in which Flower's strategies keep them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from numbers import Real
 from operator import is_

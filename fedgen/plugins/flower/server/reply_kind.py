@@ -1,7 +1,5 @@
 """Finds out whether an app's replies are weights or changes, and whether its model is in their arrays at all."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -4,8 +4,6 @@ Without an attack, a rule or an admission limit, no reply is changed, and only m
 Weights named `running_...` are running statistics; in a list of arrays, and as changes, they count as parameters.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

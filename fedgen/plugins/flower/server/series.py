@@ -5,8 +5,6 @@ name, the later source gets the prefix `server_` or `client_`. For the aliases, 
 clients', and test before validation. An accuracy above 1 is in per cent, and is recorded as a fraction.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 

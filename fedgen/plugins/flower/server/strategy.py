@@ -1,7 +1,5 @@
 """Aggregation rules as strategies of Flower: robust aggregation for an unmodified ClientApp."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from logging import INFO, WARNING, getLogger

@@ -1,7 +1,5 @@
 """`fedgen site check`: a dry run of an offer on the site's own data, without the network."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

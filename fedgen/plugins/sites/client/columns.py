@@ -1,7 +1,5 @@
 """Validation of the schema and the scaling that the server supplies, before any row is read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from math import isfinite

@@ -1,7 +1,5 @@
 """The consent page: an offer in plain language, derived from the gate and the ledger, for the site's operator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import isfinite
 from typing import Any

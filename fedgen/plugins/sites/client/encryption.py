@@ -1,7 +1,5 @@
 """End-to-end encryption and signatures between sites, so that the relaying server can neither read nor alter data."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Mapping

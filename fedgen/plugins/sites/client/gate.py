@@ -1,7 +1,5 @@
 """Checks a run's requests against the accepted experiment, and the cost of their answers against the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

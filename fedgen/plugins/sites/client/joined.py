@@ -1,7 +1,5 @@
 """A run that a site has joined. Every answer passes through `Outlet`, which charges it to the ledger."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The key pairs with which sites authenticate to the server, sign messages and encrypt them for each other."""
 
-from __future__ import annotations
-
 import hashlib
 import unicodedata
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """A site's privacy ledger: every answer that it has sent, with its cost, over all runs."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

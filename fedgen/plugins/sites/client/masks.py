@@ -15,8 +15,6 @@ It differs from the figure in four points:
 - It publishes a hash of its self-mask seed, by which the server detects wrong shares.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """The only path by which results leave a site: everything computed from its rows is charged to the ledger here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 

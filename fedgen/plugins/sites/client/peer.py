@@ -1,7 +1,5 @@
 """A site as a gossip peer: it trains, encrypts its model for its neighbours, and merges the models it receives."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

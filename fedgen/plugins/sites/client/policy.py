@@ -1,7 +1,5 @@
 """The allowlist of a site: which settings and components it accepts, by `fedgen.settings.allowlist`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The requests of the server and the answers of a site, as bytes that any transport can carry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A site's samples, read with the server's preparation, and the device on which it trains."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

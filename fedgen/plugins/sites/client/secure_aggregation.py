@@ -1,7 +1,5 @@
 """A site's side of secure aggregation in a run: its inputs, and its checks before a sum is unmasked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

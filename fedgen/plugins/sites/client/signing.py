@@ -4,8 +4,6 @@ The server signs with the key of its TLS certificate, which only its user can re
 site trusts it as it does in a TLS connection. A signature holds for one run on the SuperLink and one site.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A site: it validates the server's requests and answers those that its policy allows."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any

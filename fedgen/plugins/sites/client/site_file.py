@@ -1,7 +1,5 @@
 """The site file: where a site's data are, and what experiments may do with them."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

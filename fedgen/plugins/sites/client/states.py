@@ -1,7 +1,5 @@
 """A site's state folder: offers, run manifests, stored answers, private models and the log."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64decode

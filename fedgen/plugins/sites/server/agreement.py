@@ -1,8 +1,7 @@
 """Turns an experiment and a list of sites into an offer, and their replies into a run manifest."""
 
-from __future__ import annotations
-
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -36,6 +35,7 @@ from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.plugins.tables.inference.rare_categories import reading_sample
 from fedgen.server import experiment_file
+from fedgen.server.exports.rare_categories import category_rows
 from fedgen.server.store.old_formats import has_merged_categories
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, with_values
@@ -126,6 +126,22 @@ def own_samples(
     return _with_validation(test, validation)
 
 
+def count_own_categories(experiment: Experiment, file: SitesFile) -> Counter[tuple[str, str]] | None:
+    """Return {(column, category): its test and validation rows} of the server's table; None if it has a schema."""
+    plain = with_values(experiment, data={"encoder": None})
+    rows = Counter[tuple[str, str]]()
+    for key, chosen in (("test", file.keys.test), ("validation", file.keys.validation)):
+        if chosen is None:
+            continue
+        table = Choice.model_validate(chosen.params["dataset"]) if chosen.name == "encoded" else chosen
+        with reading_sample():
+            dataset = _load_beside_file(plain, file, key, table)
+        if key == "test" and dataset.schema and dataset.schema.declared:
+            return None
+        rows += category_rows(dataset, torch.cat([dataset.x, dataset.test_x]))
+    return rows
+
+
 def _with_validation(test: Dataset, validation: Dataset) -> Dataset:
     return replace(test, x=validation.test_x, y=validation.test_y)
 
@@ -139,7 +155,8 @@ def _scaled_like(dataset: Dataset, other: Dataset) -> Dataset:
 
 
 def _with_default_scaling_of_sites(experiment: Experiment) -> Experiment:
-    """Switch the default scaling off under privacy, secure sums and `compute_loss`."""
+    """Switch the default scaling off under privacy, secure sums and `compute_loss`. A schema hides all statistics."""
+    experiment = with_values(experiment, data={"measure_targets": False})
     if not (is_private(experiment) or experiment.privacy.sums == "secure" or experiment.training.compute_loss):
         return experiment
     unset = [key for key in ("standardise", "standardise_targets") if getattr(experiment.data, key) == "default"]
@@ -155,18 +172,23 @@ def _omitted_scalings(accepted: Offer, test: Dataset) -> list[str]:
     return [key for key, value in is_omitted.items() if value]
 
 
-def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:
-    """Load the data set under `key` in the server's file, with all samples as test samples. Raises SettingError."""
+def _load_beside_file(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:
+    """Load the data set under `key` in the server's file. Raises SettingError."""
     paths = {key: file.beside(value) for key, value in chosen.params.items() if isinstance(value, str) and value}
     existing = {key: str(path) for key, path in paths.items() if path.exists()}
     data = {"dataset": {**chosen.model_dump(), **existing}, "partition": "iid"}
     try:
-        dataset = load_dataset(pin_revisions(with_values(experiment, data=data))).dataset
+        return load_dataset(pin_revisions(with_values(experiment, data=data))).dataset
     except SettingError as error:
         reason = (
             str(error).replace("data.dataset", key).replace("; looked for ", f"; looked for it beside {file.path}, ")
         )
         raise SettingError(f"{file.path}: {reason}") from error
+
+
+def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:
+    """Load such a data set with all its samples as test samples."""
+    dataset = _load_beside_file(experiment, file, key, chosen)
     return replace(
         dataset,
         test_x=torch.cat([dataset.x, dataset.test_x]),

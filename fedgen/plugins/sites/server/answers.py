@@ -1,7 +1,5 @@
 """The transport interface, and the parsing of the untrusted metadata that sites send with their updates."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`fedgen sites demo`: a SuperLink, three sites with their own rows and a run, all on one machine."""
 
-from __future__ import annotations
-
 import csv
 import os
 import shlex

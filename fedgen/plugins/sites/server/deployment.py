@@ -1,7 +1,5 @@
 """The interface of cross-silo runs to the rest of fedgen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
@@ -12,7 +10,13 @@ from fedgen.federation.notes.collect import notes
 from fedgen.files.atomic import write_json
 from fedgen.plugins.sites.server.answers import ActivityCallback
 from fedgen.plugins.sites.server.gossip import EncryptedGossip
-from fedgen.plugins.sites.server.participation import Participation, Proposal, participation_of, server_federation_of
+from fedgen.plugins.sites.server.participation import (
+    Participation,
+    Proposal,
+    check_categories_of_run,
+    participation_of,
+    server_federation_of,
+)
 from fedgen.plugins.sites.server.star import SiteStar
 from fedgen.server.memory_plan.memory_check import check_room
 from fedgen.server.metric_directions import directions
@@ -63,6 +67,9 @@ class CrossSilo(Deployment):
         splits = {MetricName.of(name).split for name in directions(federation)} if metric else ()
         if metric and MetricName.of(metric).split == "validation" and "validation" not in splits:
             raise SettingError(f"federation.stop.on = {metric!r} needs samples: name validation in the file of --sites")
+
+    def check_export(self, folder: Path, experiment: Experiment) -> None:
+        check_categories_of_run(folder, experiment)
 
     def write_files(self, folder: Path, federation: Federation) -> None:
         write_json(folder / file_names.SITES, self.sites.record())

@@ -1,7 +1,5 @@
 """Gossip between sites. The server knows the graph and the message sizes, and relays models that it cannot read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

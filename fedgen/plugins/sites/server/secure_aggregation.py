@@ -1,7 +1,5 @@
 """The server's side of secure aggregation: it relays encrypted shares between sites, and learns only sums."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The pool that sends training and evaluation to sites, and runs all other tasks in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path

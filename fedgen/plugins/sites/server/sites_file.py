@@ -1,7 +1,5 @@
 """The server's list of sites (sites.toml), and the files that `fedgen sites init` and `fedgen site init` write."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The server-based loop for sites, which evaluate their own models and may report false metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`fedgen sites status`: which sites are connected, and what each has contributed to a run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path

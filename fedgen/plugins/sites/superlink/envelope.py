@@ -4,8 +4,6 @@ Each chunk costs the SuperLink two calls of some milliseconds, so small bodies a
 by the id of an object, so each message gets a random object, which is never fetched.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

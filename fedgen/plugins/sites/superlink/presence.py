@@ -1,7 +1,5 @@
 """Queries which sites a SuperLink knows and when they connected or left, without starting a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

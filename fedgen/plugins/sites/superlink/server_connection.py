@@ -1,7 +1,5 @@
 """The server's connection to the SuperLink. This process acts as the ServerApp, so no code is sent to sites."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """A site's connection to the SuperLink: one long-lived process that runs no code from the server."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable
@@ -202,9 +200,7 @@ class NodeSession:
                 self._say(f"Refused: {UNSIGNED}.")
                 answer = Answer({"refused": UNSIGNED})
         except ValueError:
-            reason = (
-                f"the request is not from fedgen {__version__}, which the site has; the server may have version 0.1.0"
-            )
+            reason = f"the request is not from fedgen {__version__}, which the site has"
             self._say(f"Refused: {reason}. Install the same version on all sides.")
             answer = Answer({"refused": reason})
         self._reply(message, answer, time.perf_counter() - began)

@@ -1,7 +1,5 @@
 """`fedgen.audit` and its command: run privacy attacks on a release, and write the page and the JSON file."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Hashable, Sequence
 from contextlib import suppress

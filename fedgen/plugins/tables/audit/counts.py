@@ -1,7 +1,5 @@
 """The attacks on a run that aggregated the marginal counts of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

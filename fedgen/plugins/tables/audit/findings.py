@@ -1,7 +1,5 @@
 """The success rates of attacks in an audit, and whether they exceed random guessing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
 from math import hypot, log, sqrt

@@ -1,7 +1,5 @@
 """The members and non-members that an audit compares."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

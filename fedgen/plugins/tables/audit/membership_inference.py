@@ -1,7 +1,5 @@
 """Membership inference from the likelihood of a row under a generator, and from the counts behind it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ Its headings are the three risks by which EU authorities assess whether data are
 Opinion 05/2014 on anonymisation techniques (WP 216).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

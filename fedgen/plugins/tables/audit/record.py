@@ -1,7 +1,5 @@
 """The result of an audit, as `fedgen.audit` returns it and audit.json stores it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path

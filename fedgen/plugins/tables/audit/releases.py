@@ -3,8 +3,6 @@
 The sensitivity is measured too, with the same code and no noise, so that an error in either is detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from math import ceil, sqrt

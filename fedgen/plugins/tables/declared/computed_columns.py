@@ -1,7 +1,5 @@
 """Derived columns that a schema file defines by formulas, and the check that a table's cells agree with them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Converts the rows of a table to samples according to a schema file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Parses the cells of a table as its schema file declares them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Refuses private runs whose schema was inferred from the data, and names the declarations that are missing."""
 
-from __future__ import annotations
-
 from fedgen.contracts import RunInfo
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.declared.schema_keys import schema_setting

@@ -1,7 +1,5 @@
 """Reads and validates a schema file."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

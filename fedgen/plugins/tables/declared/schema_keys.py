@@ -1,7 +1,5 @@
 """The keys of a schema file, with one class for each column type."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, Literal
 

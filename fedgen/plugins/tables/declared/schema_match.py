@@ -1,7 +1,5 @@
 """Checks that the experiment and a schema file agree wherever both describe a column."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Infers a column's type and its range or categories for a draft schema, with the reasons."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds columns that another column determines, as a postcode determines the town, for a draft schema."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Describes how a run would read a table, and drafts its schema (`fedgen describe`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The draft of a schema file for a table."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

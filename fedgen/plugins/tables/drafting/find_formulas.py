@@ -1,7 +1,5 @@
 """Discovers formulas between numeric columns, such as `total = quantity * price` or `age = 2024 - birth_year`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 A rule is suggested if all or nearly all rows obey it, although many would break it if its columns were independent.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

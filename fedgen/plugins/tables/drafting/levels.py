@@ -4,8 +4,6 @@ A level is a category, a number that occurs, or for other numbers one of zero, n
 entries that the draft has for the column, such as its type and categories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Finds rules such as `admitted <= discharged` between numeric columns, for a draft schema."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import permutations
 

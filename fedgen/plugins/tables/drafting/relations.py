@@ -8,8 +8,6 @@ implication `when ward = "kidney" then age >= 18`. Lookups and implications comp
 categories or few distinct numbers, or whether a number is zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """Follows the `ClassLabel` that the Parquet files of a table declare for its label column."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -43,12 +41,13 @@ def with_agreed_classes(table: CellTable, label: str, agreed: Collection[str] | 
     Return the table without the rows whose label is missing, and the positions of the others.
     """
     files = _labels_by_file(table, label)
-    if not files or MISSING in (agreed or ()):
+    is_class_name = any(MISSING in file.names for file in files)
+    if not files or (MISSING in (agreed or ()) and not is_class_name):
         return table, np.arange(len(table.places))
     cells = [
         cell for file in files for cell in as_agreed(file.cells, file.names, file.names if agreed is None else agreed)
     ]
-    rows = np.flatnonzero(np.array(cells) != MISSING)
+    rows = np.flatnonzero(np.concatenate(_labelled_rows(files)))
     return _with_labels(table, label, cells, files).select(rows.tolist()), rows
 
 
@@ -62,11 +61,16 @@ def _labels_by_file(table: CellTable, label: str) -> list[FileLabels]:
     return files if any(file.names for file in files) else []
 
 
+def _labelled_rows(files: Sequence[FileLabels]) -> list[Array]:
+    """Return which rows of each file have a label. A file without a `ClassLabel` may name another's class "-1"."""
+    is_class_name = any(MISSING in file.names for file in files)
+    return [(np.array(file.cells) != MISSING) | (is_class_name and not file.names) for file in files]
+
+
 def _with_labels(table: CellTable, label: str, cells: Sequence[str], files: Sequence[FileLabels]) -> CellTable:
     """Replace the labels, and warn of the missing ones. Raises SettingError if a file has no others."""
     remarks = [*table.remarks]
-    for file in files:
-        is_labelled = np.array(file.cells) != MISSING
+    for file, is_labelled in zip(files, _labelled_rows(files), strict=True):
         check_labelled(str(file.path), is_labelled)
         remarks += warn_of_missing_labels(str(file.path), is_labelled)
     return replace(table, columns={**table.columns, label: cells}, remarks=tuple(remarks))

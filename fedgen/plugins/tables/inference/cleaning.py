@@ -1,7 +1,5 @@
 """Selects the usable rows of a table, and unifies the spellings of its categories."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Joins one table for each client into one table, with a column that names the clients."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Assigns roles to the columns of a table: label, client, test split or feature."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

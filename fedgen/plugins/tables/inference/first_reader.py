@@ -3,8 +3,6 @@
 Every column that is not ignored is a feature, and each spelling of a category is a separate category.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -20,6 +18,7 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.holdout import draw_test_mask
 from fedgen.errors import SettingError
+from fedgen.files.categories import encode_exactly
 from fedgen.files.parquet import SUFFIXES, read_parquet
 from fedgen.files.table import CellTable, are_numbers
 from fedgen.files.text import read_text
@@ -73,11 +72,11 @@ def first_dataset(table: CellTable, roles: Roles, test: NDArray[np.bool_] | floa
     if settings.kind == "numbers":
         targets: Array = labels.astype(np.float32)
     else:
-        classes, targets = _encode_names(labels.astype(np.int64) if numeric else labels)
+        classes, targets = encode_exactly(labels.astype(np.int64) if numeric else labels)
 
     # Only training rows belong to clients.
     clients, client = (
-        ((), None) if roles.client is None else _encode_names(np.array(table.columns[roles.client])[~test])
+        ((), None) if roles.client is None else encode_exactly(np.array(table.columns[roles.client])[~test])
     )
     return Dataset(
         name=name,
@@ -101,8 +100,3 @@ def _feature(cells: Sequence[str], categorical: bool) -> NDArray[np.float32]:
     categories, places = np.unique(np.array(cells), return_inverse=True)
     x: NDArray[np.float32] = (places[:, None] == np.arange(len(categories))).astype(np.float32)
     return x
-
-
-def _encode_names(column: Array) -> tuple[tuple[str, ...], Array]:
-    names, places = np.unique(column, return_inverse=True)
-    return tuple(map(str, names)), places.astype(np.int64).reshape(-1)

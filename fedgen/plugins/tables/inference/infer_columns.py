@@ -1,7 +1,5 @@
 """Infers the schema of a table from its cells, if there is no schema file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

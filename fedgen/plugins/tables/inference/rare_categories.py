@@ -1,7 +1,5 @@
 """Merges the rare categories of a feature, whose names would identify individuals in an export or a schema file."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -12,7 +10,6 @@ from itertools import compress
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.context_variables import set_within
 from fedgen.basics.notes import quoting_cells
 from fedgen.data.embedded.embeddings import EncodedInputReader
 from fedgen.data.start_run import earlier_input_reader
@@ -30,9 +27,9 @@ ALL_RARE = "only rare categories"
 IS_SAMPLE = ContextVar("table_is_sample", default=False)
 
 
-def reading_sample(is_sample: bool = True) -> AbstractContextManager[None]:
+def reading_sample(is_sample: bool = True) -> AbstractContextManager[object]:
     """Merge nothing in the tables that are read in this block: what is rare in a sample may be common in training."""
-    return set_within(IS_SAMPLE, is_sample)
+    return IS_SAMPLE.set(is_sample)
 
 
 def merge_rare(categories: Sequence[str], rows_by_cell: Mapping[str, int], empty: Collection[str]) -> list[str] | None:

@@ -1,7 +1,5 @@
 """The differences between the versions of the table reader. A stored run keeps the version it began with."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests whether the numbers of a row are the sums of other rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Detects summary rows, such as totals, which are not samples."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

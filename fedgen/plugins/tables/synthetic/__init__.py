@@ -2,5 +2,3 @@
 
 Read `method.py` first.
 """
-
-from __future__ import annotations

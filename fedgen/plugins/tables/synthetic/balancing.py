@@ -1,7 +1,5 @@
 """Rearranges sampled rows to match the mixture's pairwise marginals, so small samples have no spurious relations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from math import sqrt

@@ -1,7 +1,5 @@
 """Merges intervals into bins with enough rows each, and counts pairs of bins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

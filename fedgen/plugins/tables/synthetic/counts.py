@@ -1,7 +1,5 @@
 """The statistics from which a table generator is fitted: histograms of single columns, then pairwise counts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Estimates the number of decimal places of undeclared numeric columns from counts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

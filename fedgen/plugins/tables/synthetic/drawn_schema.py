@@ -1,7 +1,5 @@
 """The schema of a table generator: which columns are sampled, which as residuals, and which are computed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The report items of a table generator: its columns beside the real ones, and the pairs that differ most."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, log10

@@ -1,7 +1,5 @@
 """The mixture of independent columns that is fitted to noisy counts of pairs, and to sums of products of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import cos, pi

@@ -1,7 +1,5 @@
 """Discretises the values of a column to integers, for counting and sampling."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import floor

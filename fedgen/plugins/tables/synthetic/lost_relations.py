@@ -1,7 +1,5 @@
 """Finds and describes the pairwise relations that a synthetic table has lost."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import combinations

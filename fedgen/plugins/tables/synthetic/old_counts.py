@@ -1,7 +1,5 @@
 """The counting procedures of earlier versions, kept so that their runs can be opened and resumed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil, inf, log, nan

@@ -1,7 +1,5 @@
 """Subdivides bins for sampling, and sets the target number of rows of each subdivision and group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Aggregates the counts of all participants, some of which may be Byzantine."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np

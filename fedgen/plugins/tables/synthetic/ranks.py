@@ -1,7 +1,5 @@
 """Sums of products of ranks, which measure the monotonic association of ordered columns."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

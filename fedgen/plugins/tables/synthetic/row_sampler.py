@@ -1,7 +1,5 @@
 """Samples rows from a mixture of product distributions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

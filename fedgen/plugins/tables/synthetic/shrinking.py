@@ -1,7 +1,5 @@
 """Shrinkage of noisy sums, so that the fit does not take noise for relations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The similarity of two tables: by column, by pair of columns, and for a classifier trained on one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

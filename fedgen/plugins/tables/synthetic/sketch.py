@@ -1,7 +1,5 @@
 """Adaptive histograms of single columns, whose intervals are split where many rows lie."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf, isnan, log, nan

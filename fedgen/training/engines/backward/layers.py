@@ -1,7 +1,5 @@
 """Layer chains, normalisations and activations with explicit backward passes, all tested against autograd."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Linear and convolutional layers with explicit backward passes, also with spectral normalisation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import sqrt
 from typing import Any, NamedTuple, Protocol

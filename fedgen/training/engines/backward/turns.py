@@ -1,7 +1,5 @@
 """The turns of a GAN by explicit backward passes. Autograd handles only the objective and the augmentations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

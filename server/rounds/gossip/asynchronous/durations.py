@@ -1,7 +1,5 @@
 """How many ticks a training and a message take in asynchronous gossip."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

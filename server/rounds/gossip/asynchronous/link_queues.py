@@ -1,7 +1,5 @@
 """The capacity of the peers' links in asynchronous gossip: a transfer waits until the earlier ones have ended."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 import numpy as np

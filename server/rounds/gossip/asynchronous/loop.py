@@ -12,8 +12,6 @@ A peer is *due* in the tick in which its training ends, and then sends its model
 - A *dropout* only loses the training that is due. That does not make it silent or absent.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -5,8 +5,6 @@ neighbours, and is *absent* until their answers have arrived. For example, a pee
 its refresh in tick 5. If the answers take two ticks, it is absent in ticks 3 to 6, and *has returned* in tick 7.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

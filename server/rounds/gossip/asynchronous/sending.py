@@ -9,8 +9,6 @@ A peer trains while its messages are transferred, but sends the next ones only a
 holds at most one batch of messages from each peer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

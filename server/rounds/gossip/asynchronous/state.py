@@ -9,8 +9,6 @@ tick, `deliver` discards the waiting deliveries that are of no use, `find_full_i
 `remove_deliveries` removes these after the merge.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a person reads who accepts an experiment says what will happen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The claims of the threat model in docs/reference/threat-model.md, each against the attack that would break it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from itertools import product

@@ -6,8 +6,6 @@ mechanisms must differ by no more than the ledger has charged. The server holds 
 decrypts gossip messages and unmasks the site's input to secure aggregation.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

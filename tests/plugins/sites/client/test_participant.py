@@ -1,7 +1,5 @@
 """A participant decides for itself: what it takes part in, what it tells, what it runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

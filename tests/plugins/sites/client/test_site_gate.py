@@ -1,7 +1,5 @@
 """A server that cheats: whatever it asks for, what leaves a participant follows from the accepted experiment."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

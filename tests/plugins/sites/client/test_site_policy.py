@@ -1,7 +1,5 @@
 """A site denies by default: its table has every setting, part and parameter, and refuses all else by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

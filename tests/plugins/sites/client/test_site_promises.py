@@ -1,7 +1,5 @@
 """A site opens no file that the server names, and its consent page and model card show what its ledger enforces."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

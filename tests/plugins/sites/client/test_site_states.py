@@ -1,7 +1,5 @@
 """What participants have kept and given: a killed run goes on with it, also one of an earlier version."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real peers come to the models of a simulated gossip, and nobody between them can read or write a message."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

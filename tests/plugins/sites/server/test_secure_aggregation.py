@@ -1,7 +1,5 @@
 """Sums of which nobody sees the parts: the result is that of the simulation, whoever leaves and whoever cheats."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

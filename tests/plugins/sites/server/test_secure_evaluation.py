@@ -1,7 +1,5 @@
 """After secure sums everybody hears how good the model is for all, and nobody how good it is for another one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

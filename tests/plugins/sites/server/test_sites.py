@@ -1,7 +1,5 @@
 """Real participants come to the model of the simulation, bit for bit, whoever dies meanwhile."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`fedgen sites demo` plays a whole study on this machine, and leaves nothing behind but its files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

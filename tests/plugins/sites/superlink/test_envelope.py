@@ -1,7 +1,5 @@
 """Bytes come out of a message of Flower as they went in."""
 
-from __future__ import annotations
-
 import random
 import threading
 

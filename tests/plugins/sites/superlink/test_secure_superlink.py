@@ -1,7 +1,5 @@
 """Secure sums on a real SuperLink, whose participants die at every step and come back."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Participants on a real SuperLink of Flower, with certificates and keys, as their commands start them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

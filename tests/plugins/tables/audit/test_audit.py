@@ -1,7 +1,5 @@
 """`fedgen audit`: what it says of runs with and without noise, of tables and of images, and what it refuses."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

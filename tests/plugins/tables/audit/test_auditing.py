@@ -1,7 +1,5 @@
 """Attacks on releases of tables: each finds a leak that was planted, and nothing where there is none."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A schema file decides what the columns of a table are, whatever rows a participant holds."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

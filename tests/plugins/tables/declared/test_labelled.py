@@ -1,7 +1,5 @@
 """One column has one meaning for all participants, whatever their own files lack or write otherwise."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

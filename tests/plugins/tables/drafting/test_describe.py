@@ -1,7 +1,5 @@
 """`fedgen describe` drafts a schema that a person would write, and that reads the table it was drafted from."""
 
-from __future__ import annotations
-
 import csv
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """A table becomes the same samples without a schema, with the one that is drafted of it, and at a participant."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Columns that belong together: what `fedgen describe` says of them, what schemas may, and what synthetic rows keep."""
 
-from __future__ import annotations
-
 import csv
 import tomllib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What becomes of the columns of a table: features, identifiers, dates, digits, and the record of them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Numbers that are missing in tables: filled from the training rows, or marked, everywhere alike."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Cells as hospitals, banks and agencies write them: each is what a person reads, or is named."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 `PYTHONPATH=tests/helpers python tests/plugins/tables/inference/test_small_tables.py` rewrites them after a correction.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tables that look like something else, and what they are."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rows that tell of others, such as totals, are no samples, whether a word says so or not."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Noise is taken out of the sums of a table before the fit, and relations stay."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.stats import spearmanr

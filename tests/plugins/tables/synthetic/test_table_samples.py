@@ -1,7 +1,5 @@
 """Rows of a table come back from its features, and generators give rows with its columns."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

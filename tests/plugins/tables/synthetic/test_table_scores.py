@@ -1,7 +1,5 @@
 """How tables are judged: by the scores of SDMetrics, by small groups, and by what a classifier learns from them."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

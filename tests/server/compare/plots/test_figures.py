@@ -1,7 +1,5 @@
 """Curves and heat maps of many runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

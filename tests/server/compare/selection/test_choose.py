@@ -1,7 +1,5 @@
 """Hyperparameters are selected by a validation metric."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

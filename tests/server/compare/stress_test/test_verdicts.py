@@ -1,7 +1,5 @@
 """The verdicts and conclusions that follow from the scores of a stress test."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

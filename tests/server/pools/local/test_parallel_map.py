@@ -1,7 +1,5 @@
 """Long work beside the blocks of clients: on all cores, with the results of one, and no more processes than cores."""
 
-from __future__ import annotations
-
 import os
 import time
 

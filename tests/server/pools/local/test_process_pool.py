@@ -1,7 +1,5 @@
 """The pool of processes of one machine: the bits of one process, workers that die or hang, and what is left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Memory that is used again, and into which workers write the models of peers."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Ray clusters of up to three nodes with networks of their own: what happens to nodes never changes the hash."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Who gets into a cluster: its head, on this machine, requires a token."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the documents and deploy/ray say starts a cluster does so, and the cluster asks for a token."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -90,7 +90,7 @@ def test_a_run_that_cannot_fit_is_refused_before_anything_is_written(nodes, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.short(case="auto")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["auto", "mean", "flag", "gossip", "spsa"])
 def test_a_killed_worker_and_a_lost_node_do_not_change_the_hash(case, nodes, serial, tmp_path):
     for number in WORKER_NODES:

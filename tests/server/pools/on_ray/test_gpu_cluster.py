@@ -1,7 +1,5 @@
 """A coordinator without a GPU drives workers that have one: in a simulated cluster, and on nodes of a real Ray."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

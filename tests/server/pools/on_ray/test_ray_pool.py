@@ -1,7 +1,5 @@
 """The Ray pool: workers that die, blocks that kill or hang, clusters that are already there, shared memory."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Ray's store of a run is in shared memory, also in a container that has little of it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers of Ray that stay over the runs of a process, and studies that are shared among jobs."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """How far an aggregate is from the mean of the honest updates: as written down, for every way that rows come."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Lost and late messages are two things."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gossip in rounds: merging against a plain reference, attacks, lost messages, churn and invalid settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Gossip in both clocks when processes are killed: the hash is that of the run that nothing happened to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A peer that comes back pulls a neighbour's model; a Byzantine peer answers with an attacked one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Clients that hold back samples of their own, and are judged on them with the model that they use."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable
 from dataclasses import replace

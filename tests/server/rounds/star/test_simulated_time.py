@@ -1,7 +1,5 @@
 """The clock of synchronous servers, asynchronous servers and gossip, against plain simulations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -252,7 +252,7 @@ def test_options_that_an_earlier_version_hashed_as_a_whole_are_compared_in_that_
 def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path):
     file = tmp_path / "large.pt"
     file.write_bytes(bytes(own_sources.LARGE_BYTES + 1))
-    with patch.object(own_sources, "file_digest", wraps=own_sources.file_digest) as digest:
+    with patch.object(own_sources.hashes, "file_digest", wraps=own_sources.hashes.file_digest) as digest:
         assert own_sources.hash_file(file) == own_sources.hash_file(file)
         assert digest.call_count == 1
         os.utime(file, (1, 1))

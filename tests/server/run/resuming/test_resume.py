@@ -1,7 +1,5 @@
 """What a run needs to go on: its folder's files, its plan, the user's own source, and room to write."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -84,7 +84,7 @@ def test_the_model_of_a_client_needs_only_the_method(method, is_needed, rewrite,
     expected = result.predict(X, client=2).probabilities
     rewrite("training_parts", OUTDATED + COMPONENTS)
     if is_needed:
-        with pytest.raises(SettingError, match="Facts is now RunInfo") as caught:
+        with pytest.raises(SettingError, match="cannot import name 'Facts'") as caught:
             fedgen.predict(result.folder, X, client=2)
         assert str(caught.value).count("resolved.toml") == 1
     else:

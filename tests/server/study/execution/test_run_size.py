@@ -1,7 +1,5 @@
 """The memory that a study expects one run to take on a cluster."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Processes of a study that are copies of the one which began it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`--set` selects cases by label and wins over `sweep.when`, and `--check` tries a study without training."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """`fedgen run` tries a study: it plays the first of its runs."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

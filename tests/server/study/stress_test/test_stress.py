@@ -1,7 +1,5 @@
 """`fedgen stress`: its suite, baselines, reuse of runs, conclusions and refusals."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Every written layer against torch's own forward and backward, by being registered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

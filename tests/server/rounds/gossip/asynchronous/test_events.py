@@ -1,7 +1,5 @@
 """Gossip in virtual time: deliveries, inboxes, paces; a recorded trace replays to the same bits; one hash."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from pathlib import Path

@@ -1,0 +1,1 @@
+"""Whole rounds on one GPU, beside plain PyTorch loops."""
