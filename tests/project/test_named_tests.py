@@ -58,7 +58,9 @@ def output_of(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     environment = {"PYTHONPATH": str(HELPERS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    return lambda *arguments: run_pytest(tmp_path, *arguments, env=environment)
+    # In the shared folder, pytest would delete the files of an earlier run of the suite, which can take a minute.
+    basetemp = f"--basetemp={tmp_path / 'temporary'}"
+    return lambda *arguments: run_pytest(tmp_path, basetemp, *arguments, env=environment)
 
 
 def summary(output):

@@ -137,6 +137,7 @@ def test_a_run_with_a_log_of_passed_cases_continues_with_the_others(tmp_path):
     def summary(**variables):
         environment = {"PYTHONPATH": str(HELPERS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
         command = [sys.executable, "-m", "pytest", "-q", "-p", "xdist.plugin", "-n", "1", "--dist", "loadgroup"]
+        command.append(f"--basetemp={tmp_path / 'temporary'}")
         ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         return ended.returncode, ended.stdout.splitlines()[-1].partition(" in ")[0]
 

@@ -19,9 +19,9 @@ needs_triton = pytest.mark.skipif(find_spec("triton") is None, reason="triton is
 
 @pytest.mark.triton
 @needs_triton
-def test_the_kernel_in_the_interpreter() -> None:
+def test_the_kernel_in_the_interpreter(tmp_path: Path) -> None:
     """In another process, as Triton reads the variable when it is imported."""
-    command = [sys.executable, "-m", "pytest", "-q", str(HELPERS / "triton_cases.py")]
+    command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}", str(HELPERS / "triton_cases.py")]
     result = subprocess.run(command, env={**os.environ, "TRITON_INTERPRET": "1"}, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 
