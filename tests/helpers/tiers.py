@@ -8,7 +8,7 @@ The table has a selection of cases for each tier. A selection is nested by file,
     {"except": selection}     everything else at this level
 
 The test targets log the cost of each case, and `make tiers` rewrites the tier "ci" from that log. The tier "release"
-is written by hand, since only a reader can tell whether other cases run the same code. It names functions or cases,
+is written by hand, since only a reader can tell which cases CI can spare. It names functions or cases,
 never a whole file or "except", so that a new or renamed test stays in CI.
 """
 
