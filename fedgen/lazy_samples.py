@@ -324,11 +324,10 @@ def on_device(x: Tensor, device: torch.device) -> Tensor:
     if not isinstance(x, LazySamples) or x.rows.device == device:
         return x if isinstance(x, LazySamples) else x.to(device)
     source, numbers = x.rows.source, x.rows.numbers
-    if isinstance(source, Tensor):
-        if 2 * len(numbers) < len(source):  # a validation set need not bring the training set along
-            source, numbers = source[numbers], torch.where(numbers == PADDING, PADDING, torch.arange(len(numbers)))
-        source, numbers = source.to(device), numbers.to(device)
-    elif isinstance(source, RaggedRows):
+    # A validation set need not bring the training set along.
+    if isinstance(source, Tensor) and 2 * len(numbers) < len(source):
+        source, numbers = source[numbers], torch.where(numbers == PADDING, PADDING, torch.arange(len(numbers)))
+    if isinstance(source, Tensor | RaggedRows):
         source, numbers = source.to(device), numbers.to(device)
     scalings = tuple(each.on(device) for each in x.rows.scalings)
     return LazySamples(LazyRows(source, numbers, scalings, device, byte_form=x.rows.byte_form))

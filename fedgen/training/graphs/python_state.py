@@ -13,14 +13,16 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from operator import is_
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedgen.custom.analysis.bytecode import walk_code
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.device_transfer import attributes_of
 from fedgen.custom.origin import is_user_code
@@ -164,7 +166,7 @@ class PythonState:
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         self._pending.extend((f"a default argument of {function.__name__}", value) for value in defaults)
         global_names = set()
-        for instruction in _list_instructions(function.__code__):
+        for instruction in chain.from_iterable(map(dis.get_instructions, walk_code(function.__code__))):
             if instruction.opname.endswith("_GLOBAL"):
                 global_names.add(instruction.argval)
             elif instruction.opname == "IMPORT_NAME":
@@ -233,14 +235,6 @@ def _is_custom(definition: object) -> bool:
         return True
     package = _package_of(definition)
     return package not in LIBRARIES and package not in sys.stdlib_module_names
-
-
-def _list_instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    """Yield the instructions of a function, and of the functions and generators inside it."""
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _list_instructions(constant)
 
 
 def _list_contents(cells: Iterable[CellType]) -> list[object]:
