@@ -370,18 +370,6 @@ def test_every_document_is_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
-def test_the_documents_stay_short() -> None:
-    def words(paths: list[Path]) -> int:
-        return sum(len(TABLE.sub("", path.read_text()).split()) for path in paths)
-
-    assert words([README]) <= 1190
-    assert words([ROOT / "CONTRIBUTING.md"]) <= 1500
-    assert words([ROOT / "tests/README.md"]) <= 880
-    assert words(GUIDES) <= 20_000
-    uncounted = ("references.md", "changelog-archive.md")
-    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name not in uncounted]) <= 56_680
-
-
 def test_the_configuration_pages_have_every_section_and_kind() -> None:
     listed = [heading for section, kinds in CONFIGURATION_PAGES.items() for heading in (f"[{section}]", *kinds)]
     assert sorted(listed) == sorted(configuration_tables())

@@ -16,7 +16,7 @@ from released_code import call, extract_code
 
 from fedgen import resume
 
-RELEASE = "9d0a4eee42e408d1da1061fb2905666f2c9bc9c1"
+RELEASE = "f1afe0840c6712e7d6f87c820d6f4aac4b37226b"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
