@@ -156,13 +156,25 @@ def free_unused_models() -> None:
     release_gpu_memory()
 
 
+def has_native_allocator() -> bool:
+    """Return whether torch uses its default allocator, which has pools for graphs and reports a lack of memory."""
+    return bool(cuda.get_allocator_backend() == "native")
+
+
+def has_memory_statistics() -> bool:
+    """Return whether torch's allocator says how much it holds. A pluggable one raises an error instead."""
+    return bool(cuda.get_allocator_backend() != "pluggable")
+
+
 def gpu_bytes() -> int:
-    """Return the memory of this process's GPU that no other process holds."""
-    return int(cuda.mem_get_info(GPU.index)[0] + cuda.memory_reserved())
+    """Return the memory of this process's GPU that no other process holds, or at least the free memory."""
+    return int(cuda.mem_get_info(GPU.index)[0] + (cuda.memory_reserved() if has_memory_statistics() else 0))
 
 
 def spare_gpu_bytes() -> int:
     """Return the GPU memory that this process may take, and has never needed so far."""
+    if not has_memory_statistics():
+        return gpu_bytes()
     allowed = int(cuda.get_per_process_memory_fraction(GPU.index) * cuda.mem_get_info(GPU.index)[1])
     return min(gpu_bytes(), allowed) - int(cuda.max_memory_reserved())
 
@@ -178,8 +190,14 @@ def gpu_marker() -> Callable[[], bool]:
 
 
 def peak_gpu_bytes(work: Callable[[], object]) -> int:
-    """Return the peak GPU memory that this process reserves during `work`, including earlier allocations."""
+    """Return the peak GPU memory that this process reserves during `work`, including earlier allocations.
+
+    If the allocator does not say, that is all the memory that it might take.
+    """
     _select_gpu()
+    if not has_memory_statistics():
+        work()
+        return gpu_bytes()
     cuda.empty_cache()
     cuda.reset_peak_memory_stats()
     work()
@@ -328,8 +346,8 @@ def _consecutive_ranges(numbers: Array) -> list[tuple[int, int]]:
     return [*zip(numbers[starts].tolist(), np.diff(starts, append=len(numbers)).tolist(), strict=True)]
 
 
-LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED")
-"""Substrings of the out-of-memory errors of CUDA, cuBLAS and cuDNN."""
+LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED", "when calling `cusolverDnCreate")
+"""Substrings of the out-of-memory errors of CUDA, cuBLAS and cuDNN. cuSOLVER says only that it cannot start."""
 
 
 class OutOfMemory(FedgenError):

@@ -34,6 +34,7 @@ def _observe_allocator() -> None:
     """Let torch's allocator report its failures, without starting CUDA, after which this process could not fork."""
 
     def attach() -> None:
-        torch._C._cuda_attach_out_of_memory_observer(lambda *sizes: report_gpu_shortage())  # type: ignore[attr-defined]
+        if torch.cuda.get_allocator_backend() == "native":  # the others raise an error
+            torch._C._cuda_attach_out_of_memory_observer(lambda *_: report_gpu_shortage())  # type: ignore[attr-defined]
 
     torch.cuda._lazy_call(attach)

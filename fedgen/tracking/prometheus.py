@@ -257,4 +257,6 @@ class PrometheusMetrics:
 def _gpu_bytes() -> int:
     import torch
 
-    return torch.cuda.max_memory_allocated() if torch.cuda.is_available() and torch.cuda.is_initialized() else 0
+    from fedgen.machine.device import has_memory_statistics
+
+    return torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() and has_memory_statistics() else 0

@@ -1,12 +1,14 @@
 """Small runs of a study share a GPU, and end with the hashes that they have alone."""
 
 import json
+import subprocess
 from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 import torch
-from on_gpus import custom, events
+from on_gpus import custom, events, python
+from paths import HELPERS
 
 import fedgen
 from fedgen.federation import Federation
@@ -69,6 +71,42 @@ def test_two_runs_share_the_gpu_and_one_that_lacks_memory_is_repeated(user_modul
     printed = capfd.readouterr().err
     assert "with a GPU to itself" in printed
     assert "up to 2 at once, folder" in printed
+
+
+PLUGGABLE = """
+#include <stddef.h>
+int cudaMalloc(void **, size_t), cudaFree(void *);
+void *take(size_t size, int gpu, void *stream) { void *pointer = 0; cudaMalloc(&pointer, size); return pointer; }
+void give(void *pointer, size_t size, int gpu, void *stream) { cudaFree(pointer); }
+"""
+
+STUDY = """
+import sys
+import torch
+import fedgen
+from on_gpus import custom
+
+if sys.argv[1] == "pluggable":
+    torch.cuda.memory.change_current_allocator(torch.cuda.memory.CUDAPluggableAllocator("./own.so", "take", "give"))
+if __name__ == "__main__":
+    experiment = custom(training={"method": "scaffold", "batch_size": 8}, runtime={"backend": "auto"})
+    print([run.state for run in fedgen.sweep(experiment, seeds=2, out="study").runs])
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("allocator", ["cudaMallocAsync", "pluggable"])
+def test_a_study_with_another_allocator_takes_one_run_at_a_time(allocator, tmp_path, monkeypatch):
+    if allocator == "pluggable":
+        compile_it = ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", "own.so"]
+        subprocess.run(compile_it, input=PLUGGABLE, text=True, cwd=tmp_path, check=True)
+    else:
+        monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", f"backend:{allocator}")
+    monkeypatch.setenv("PYTHONPATH", str(HELPERS), prepend=":")
+    (tmp_path / "script.py").write_text(STUDY)
+    printed = python(tmp_path, "script.py", allocator)
+    assert "['completed', 'completed']" in printed
+    assert "share a GPU" not in printed
 
 
 @pytest.mark.parametrize(("runs_in_card", "fitting"), [(1, 1), (3.9, 1), (4.1, 2), (7, 3), (100, 4)])

@@ -226,6 +226,9 @@ class Cuda:
     def Event(self) -> Any:  # noqa: N802
         return SimpleNamespace(record=lambda: None, query=lambda: not self.hangs)
 
+    def get_allocator_backend(self) -> str:
+        return "native"
+
     def memory_reserved(self) -> int:
         return self.allocated
 

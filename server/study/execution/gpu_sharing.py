@@ -3,8 +3,9 @@
 The study cannot plan a run's memory without building it. It therefore starts one run on each GPU, and every run reports
 how many of its size fit before it trains. Further runs start in the hope that they are no larger.
 
-A run *gives way* if it is larger after all, or if it runs out of memory: its process ends at once, as if it were
-killed, and the run continues later from its last checkpoint. It thus never adapts to a shortage that others cause.
+A run *gives way* if it is larger after all, if it runs out of memory, or if the GPU admits only one process. Its
+process then ends at once, as if it were killed, and the run continues later from its last checkpoint. It thus never
+adapts to a shortage that others cause.
 """
 
 import os
@@ -13,11 +14,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
+from traceback import format_exception
 
 import torch
 
 from fedgen.federation import Federation
-from fedgen.machine.device import HOST, free_unused_models
+from fedgen.machine.device import HOST, free_unused_models, has_native_allocator
 from fedgen.machine.gpu_shortage import on_gpu_shortage
 from fedgen.server.study.execution.messages import GivesWay, GpuPlan
 
@@ -25,6 +27,9 @@ MAX_RUNS_PER_GPU = 4
 
 PLANNED_SHARE = 0.5
 """The share of a GPU's memory below which the plans of its runs must stay, as they omit what libraries need."""
+
+GPU_IS_TAKEN = "is/are busy or unavailable"
+"""Part of CUDA's error for a second process on a GPU whose compute mode is exclusive."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +46,7 @@ class GpuSharing:
 
     Attributes:
         at_once: The limit for all GPUs together.
-        most: The limit for one GPU. It is halved whenever one runs out of memory.
+        most: The limit for one GPU. It is halved whenever one runs out of memory, and is 1 if one is exclusive.
         is_planned: Whether the memory plans set a limit too, as they do unless the user has chosen the number.
         fitting: Run -> the most runs, itself included, with which it may share a GPU, as far as that is known.
     """
@@ -65,6 +70,8 @@ class GpuSharing:
     def learn(self, message: GpuPlan | GivesWay) -> None:
         if isinstance(message, GpuPlan):
             self.fitting[message.name] = message.fitting
+        elif message.is_exclusive:
+            self.most = 1
         elif message.lacked_memory:
             self.fitting[message.name] = 1
             self.most = max(1, self.most // 2)
@@ -83,8 +90,8 @@ def sharing_gpu(run: str, share: GpuShare | None, connection: Connection) -> Ite
         return
     may_have_company = True
 
-    def give_way(lacked_memory: bool) -> None:
-        connection.send(GivesWay(run, lacked_memory))
+    def give_way(message: GivesWay) -> None:
+        connection.send(message)
         os.kill(os.getpid(), signal.SIGKILL)
 
     def report_plan(federation: Federation) -> None:
@@ -93,27 +100,32 @@ def sharing_gpu(run: str, share: GpuShare | None, connection: Connection) -> Ite
             fitting = count_fitting_runs(federation)
             connection.send(GpuPlan(run, fitting))
             if fitting < share.runs:
-                give_way(lacked_memory=False)
+                give_way(GivesWay(run))
             may_have_company = fitting > 1
 
     def on_shortage() -> None:
         if may_have_company:
-            give_way(lacked_memory=True)
+            give_way(GivesWay(run, lacked_memory=True))
 
     free_unused_models()  # of this process's last run
-    with on_gpu_shortage(on_shortage), BEFORE_TRAINING.set(report_plan):
-        yield
+    try:
+        with on_gpu_shortage(on_shortage), BEFORE_TRAINING.set(report_plan):
+            yield
+    except Exception as error:
+        if GPU_IS_TAKEN in "".join(format_exception(error)):  # which includes its causes
+            give_way(GivesWay(run, is_exclusive=True))
+        raise
 
 
 def count_fitting_runs(federation: Federation) -> int:
-    """Return how many runs like this one may share its GPU; 1 if its memory is unknown."""
+    """Return how many runs like this one may share its GPU; 1 if its memory cannot be planned or watched."""
     from fedgen.server.pools.on_ray.ray_workers import CONTEXT_BYTES
     from fedgen.server.run.memory_report import planned_gpu_bytes
 
     if federation.learner.device == HOST:
         return 1 if federation.only_workers_have_gpus else MAX_RUNS_PER_GPU
     planned_bytes = planned_gpu_bytes(federation)
-    if planned_bytes is None:
+    if planned_bytes is None or not has_native_allocator():
         return 1
     card_bytes = torch.cuda.get_device_properties(federation.learner.device).total_memory
     fitting = int(PLANNED_SHARE * card_bytes / (planned_bytes + CONTEXT_BYTES))

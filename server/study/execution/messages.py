@@ -81,10 +81,14 @@ class GpuPlan:
 
 @dataclass(frozen=True)
 class GivesWay:
-    """A run's process is about to end, as the run has `lacked_memory` on a shared GPU, or else plans to use more."""
+    """A run's process is about to end, as the run cannot share its GPU.
+
+    The run has `lacked_memory`, or the GPU `is_exclusive` to one process, or else the run plans to use more memory.
+    """
 
     name: str
-    lacked_memory: bool
+    lacked_memory: bool = False
+    is_exclusive: bool = False
 
 
 RunMessage = Progress | RunEvent | RunWarning | TerminalMessage | Ended

@@ -45,6 +45,7 @@ MAX_ATTEMPTS = 2
 
 SHARING_NOTE = "runs with small memory plans share a GPU, so that up to {at_once} run at once"
 LACKED_MEMORY = "its shared GPU has run out of memory; it will continue from its last checkpoint with a GPU to itself"
+EXCLUSIVE_NOTE = "the GPU admits only one process, so each GPU takes one run at a time"
 
 Listener = Callable[[RunMessage], None]
 
@@ -285,6 +286,8 @@ class RunPool:
         self.waiting.appendleft(job)
         if message.lacked_memory:
             self.listener(RunEvent(job.name, LACKED_MEMORY))
+        if message.is_exclusive:
+            self._note_once(job, Note(EXCLUSIVE_NOTE, Topic.COMMON))
 
     # Following the size of a cluster.
 

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 from pretended import PretendedGpu
 
-from fedgen import Experiment
+from fedgen import Experiment, SettingError
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.study.execution import concurrency, run_pool
+from fedgen.server.study.execution import concurrency, gpu_sharing, run_pool
 from fedgen.server.study.execution.gpu_sharing import GpuSharing
 from fedgen.server.study.execution.messages import Ended, GivesWay, GpuPlan, Progress
 from fedgen.server.study.execution.process_loop import RunJob
@@ -18,11 +18,15 @@ from fedgen.server.study.execution.process_loop import RunJob
 def study(tmp_path, monkeypatch):
     """study(fitting by run, ...) returns, by run, the most runs that trained on its GPU, and the runs that gave way."""
 
-    def execute(fitting, sharing, gpus=1, lacking=()):
+    def execute(fitting, sharing, gpus=1, lacking=(), is_exclusive=False):
         training, company, gave_way, ended = {}, {}, [], []
 
         def messages(job, gpu):
             name, share = job.name, job.gpu_share
+            if is_exclusive and gpu in training.values():
+                assert share
+                gave_way.append(name)
+                yield GivesWay(name, is_exclusive=True)
             if share and share.is_planned:
                 yield GpuPlan(name, fitting[name])
                 if fitting[name] < share.runs:
@@ -83,6 +87,26 @@ def test_a_large_run_among_small_ones_waits_for_an_empty_gpu(study):
 def test_a_run_that_lacks_memory_is_repeated_alone_and_fewer_share_afterwards(study, is_planned):
     company, gave_way = study(dict.fromkeys("abcdefghijkl", 4), GpuSharing(4, 4, is_planned), lacking="b")
     assert (company["a"], company["b"], company["k"], gave_way) == (4, 1, 2, ["b"])
+
+
+@pytest.mark.parametrize("is_planned", [True, False])
+def test_a_gpu_that_admits_one_process_takes_one_run_at_a_time(study, is_planned):
+    company, gave_way = study(dict.fromkeys("abcdefgh", 4), GpuSharing(4, 4, is_planned), is_exclusive=True)
+    assert (set(company.values()), gave_way) == ({1}, ["b", "c", "d"])
+
+
+@pytest.mark.parametrize(
+    ("reason", "sent"),
+    [("CUDA-capable device(s) is/are busy or unavailable", [GivesWay("a", is_exclusive=True)]), ("unknown error", [])],
+)
+def test_a_run_gives_way_if_another_process_has_its_gpu(reason, sent, monkeypatch):
+    messages = []
+    monkeypatch.setattr(gpu_sharing.os, "kill", lambda process, signal: None)
+    monkeypatch.setattr(gpu_sharing, "free_unused_models", lambda: None)
+    terms = gpu_sharing.sharing_gpu("a", gpu_sharing.GpuShare(2, True), SimpleNamespace(send=messages.append))
+    with pytest.raises(SettingError), terms:
+        raise SettingError("model.name cannot be made") from RuntimeError(f"CUDA error: {reason}")
+    assert messages == sent
 
 
 @pytest.mark.parametrize(
