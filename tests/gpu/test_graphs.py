@@ -1,5 +1,7 @@
 """Local steps as CUDA graphs: they change no bit, freeze no Python value, and cost the host few launches."""
 
+import gc
+import weakref
 from collections import Counter
 from functools import lru_cache
 from itertools import count
@@ -225,6 +227,45 @@ def test_a_step_whose_python_varies_gives_the_weights_of_the_cpu(case, run):
     [note] = graph_notes(on_gpu)
     assert reason in note
     torch.testing.assert_close(weights(on_gpu), weights(run("cpu", **tables)), atol=1e-4, rtol=0)
+
+
+def test_class_weights_that_collate_sets_give_the_weights_of_the_cpu(run):
+    def train_on(device):
+        choices = [torch.tensor(each, device=device) for each in ([1.0, 1.0], [5.0, 0.2])]
+        criterion = nn.CrossEntropyLoss(choices[0])
+
+        def collate(samples):
+            criterion.weight = choices[bool(samples[0][0][0] > 1)]
+            return torch.utils.data.default_collate(samples)
+
+        def compute_loss(model, batch):
+            return criterion(model(batch[0]), batch[1])
+
+        return weights(run(device, data={"collate": collate}, training={"compute_loss": compute_loss}))
+
+    torch.testing.assert_close(train_on("cuda"), train_on("cpu"), atol=1e-4, rtol=0)
+
+
+def test_no_graph_is_collected_during_a_capture_or_outlives_its_run(run, monkeypatch):
+    begin, graphs, is_collecting = torch.cuda.CUDAGraph.capture_begin, [], []
+
+    def begin_capture(graph, *given, **named):
+        graphs.append(weakref.ref(graph))
+        is_collecting.append(gc.isenabled())
+        begin(graph, *given, **named)
+
+    monkeypatch.setattr(torch.cuda.CUDAGraph, "capture_begin", begin_capture)
+    run(**RECORDED["SPSA"])
+    assert (is_collecting, graphs[0](), gc.isenabled()) == ([False], None, True)
+
+
+@pytest.mark.parametrize("rows", [4, 1 << 14])
+def test_the_size_of_a_pass_leaves_workspaces_out(rows):
+    layer, x = nn.Linear(8, 512, device="cuda"), torch.ones(rows, 8, device="cuda")
+    torch._C._cuda_clearCublasWorkspaces()
+    with capture.watching_gpu() as activity:
+        layer(x).sum().backward()
+    assert activity.mean_tensor_bytes == rows * 512 * 4
 
 
 def logging_loss(model, batch):

@@ -8,6 +8,10 @@ from functools import cache
 from typing import Any
 
 import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from fedgen.machine.memory import without_garbage_collection
 
 DEVICES = ("cuda",)
 """The types of device that have graphs."""
@@ -20,7 +24,10 @@ WAIT_WARNING = "called a synchronizing CUDA operation"
 
 @dataclass
 class GpuActivity:
-    """Whether some work has waited for the GPU, and the mean size of the tensors that it has allocated."""
+    """Whether some work has waited for the GPU, and the mean size of the tensors that its layers have returned.
+
+    The allocator's statistics would not do for that size, as they include the workspaces of cuBLAS and cuDNN.
+    """
 
     has_waited: bool = False
     mean_tensor_bytes: float = 0.0
@@ -40,7 +47,7 @@ class Captured[Result]:
 def watching_gpu() -> Iterator[GpuActivity]:
     """Yield the activity of the block, which is complete when the block ends."""
     activity = GpuActivity()
-    count_before, bytes_before = _count_allocations()
+    output_sizes: list[int] = []
     mode_before, show_warning = torch.cuda.get_sync_debug_mode(), warnings.showwarning
 
     def notice_wait(message: Any, *details: Any) -> None:
@@ -49,7 +56,11 @@ def watching_gpu() -> Iterator[GpuActivity]:
         else:
             show_warning(message, *details)
 
-    with warnings.catch_warnings():
+    def measure_outputs(layer: nn.Module, inputs: object, outputs: object) -> None:
+        tensors = (each for each in tree_leaves(outputs) if isinstance(each, Tensor))
+        output_sizes.extend(each.numel() * each.itemsize for each in tensors)
+
+    with warnings.catch_warnings(), nn.modules.module.register_module_forward_hook(measure_outputs):
         warnings.filterwarnings("ignore", "Synchronization debug mode is a prototype")
         warnings.filterwarnings("always", WAIT_WARNING)
         warnings.showwarning = notice_wait  # type: ignore[assignment]
@@ -58,14 +69,7 @@ def watching_gpu() -> Iterator[GpuActivity]:
             yield activity
         finally:
             torch.cuda.set_sync_debug_mode(mode_before)
-    count, total_bytes = _count_allocations()
-    activity.mean_tensor_bytes = (total_bytes - bytes_before) / max(1, count - count_before)
-
-
-def _count_allocations() -> tuple[int, int]:
-    """Return the number and the total size of all allocations so far."""
-    statistics = torch.cuda.memory_stats_as_nested_dict()
-    return statistics["allocation"]["all"]["allocated"], statistics["allocated_bytes"]["all"]["allocated"]
+    activity.mean_tensor_bytes = sum(output_sizes) / max(1, len(output_sizes))
 
 
 def gpu_generator() -> torch.Generator:
@@ -93,6 +97,7 @@ def capture_graph[Result](work: Callable[[], Result], pool: Any) -> Captured[Res
     )
     try:
         with (
+            without_garbage_collection(),  # which might destroy another graph, and so fail the capture
             _workspaces_of_its_own(),
             torch.cuda.graph(graph, pool=pool, stream=_capture_stream(gpu), capture_error_mode="thread_local"),
         ):

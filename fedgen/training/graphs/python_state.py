@@ -78,8 +78,8 @@ class PythonState:
     """What the passes of a module depend on besides tensors. `code` is what they call besides it, such as the loss.
 
     Attributes:
-        of_layers: The attributes, hooks and addresses of the module's layers.
-        of_code: The variables that custom code names. They are few enough to be read before every step.
+        of_layers: The attributes, children, hooks and addresses of the layers, also of those outside the module.
+        of_code: The variables that custom code names.
         of_writes: The version counters of tensors outside the module. Only the pass itself must not change these.
         has_custom_code: Whether the search has met any.
         obstacle: Why no graph can replace a pass, if the code alone shows that; else "".
@@ -200,8 +200,7 @@ class PythonState:
             self._visit_layer(path, layer)
         if module not in self._layers:  # such as a teacher
             tensors = [*module.parameters(), *module.buffers()]
-            self.of_code.append(WatchedValues([name], partial(_list_addresses, tensors)))
-            self.of_code.append(WatchedValues([f"{name}.training"], lambda: [module.training]))
+            self._pending.extend((name, each) for each in tensors if each.is_cpu)  # a graph would freeze their values
             self.of_writes.append(WatchedValues([name], partial(_list_versions, tensors)))
 
     def _visit_layer(self, path: str, layer: nn.Module) -> None:
@@ -212,7 +211,7 @@ class PythonState:
         self.of_layers += [
             WatchedValues([prefix + key for key in (*keys, "training")], partial(_list_attributes, layer, keys)),
             WatchedValues([prefix + key for key in tensors] or [own_name], partial(_list_tensor_addresses, layer)),
-            WatchedValues([own_name], lambda: (len(vars(layer)), *list_hooks(layer))),
+            WatchedValues([own_name], partial(_describe_structure, layer)),
         ]
         self._hooks += list_hooks(layer)
         self._pending.extend([(own_name, type(layer)), (own_name, type(layer).forward)])
@@ -273,6 +272,11 @@ def _list_versions(tensors: Iterable[Tensor]) -> list[object]:
 
 def _list_attributes(layer: nn.Module, keys: Sequence[str]) -> list[object]:
     return [*map(vars(layer).get, keys), layer.training]
+
+
+def _describe_structure(layer: nn.Module) -> list[object]:
+    are_trained = [each.requires_grad for each in layer._parameters.values() if each is not None]
+    return [len(vars(layer)), *are_trained, *layer._modules.values(), *list_hooks(layer)]
 
 
 def _list_tensor_addresses(layer: nn.Module) -> list[int]:

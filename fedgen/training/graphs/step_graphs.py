@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fedgen.basics.debugging import is_debugging
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.machine.compilation import is_compiled
-from fedgen.machine.device import LACKING, OutOfMemory, gpu_errors
+from fedgen.machine.device import LACKING, OutOfMemory, gpu_errors, has_native_allocator
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.parameters import Tensors
 from fedgen.training.graphs import capture
@@ -32,7 +32,7 @@ MOST_GRAPHS = 96
 """The number of graphs from which a new one replaces another, as CUDA needs memory of its own for each."""
 
 LARGE_TENSOR_BYTES = 16 << 20
-"""The mean size of a pass's tensors from which a kernel takes longer than its launch."""
+"""The mean size of the outputs of a pass's layers from which a kernel takes longer than its launch."""
 
 TOO_LITTLE_MEMORY = "the GPU has too little memory for one"
 FURTHER_TERM = "the method adds a term to its loss"
@@ -103,14 +103,12 @@ class PassShapes:
 
 @dataclass(eq=False)
 class StepHistory:
-    """What is known about a step. The snapshots hold the Python values with which its graphs were recorded."""
+    """What is known about a step. The snapshot holds the Python values with which its graphs were recorded."""
 
     by_shapes: dict[Hashable, PassShapes] = field(default_factory=dict)
     is_refused: bool = False
     python: PythonState | None = None
-    of_layers: ValueSnapshot = field(default_factory=lambda: ValueSnapshot([]))
-    of_code: ValueSnapshot = field(default_factory=lambda: ValueSnapshot([]))
-    layers_checked_at: int | None = None
+    snapshot: ValueSnapshot = field(default_factory=lambda: ValueSnapshot([]))
 
 
 @dataclass(eq=False)
@@ -130,14 +128,12 @@ class StepGraphs:
         self._is_enabled = is_enabled
         self._modules: dict[nn.Module, ModuleGraphs] = {}
         self._reasons: set[str] = set()
-        self._python_runs = 0
         self._pool_bytes = 0
         self._budget_bytes: float | None = None
 
     def begin_block(self, round: int) -> None:
-        """Begin to train some clients of a round. Any code may have run since the last step."""
+        """Begin to train some clients of a round."""
         self._round = round
-        self._python_runs += 1
 
     def are_used_on(self, device: torch.device) -> bool:
         return self._is_enabled and device.type in capture.DEVICES and not is_debugging()
@@ -186,8 +182,10 @@ class StepGraphs:
         if obstacle or not self.are_used_on(device):
             return self._run_python(step, work, inputs)
         history = self._graphs_of(step.module).steps.setdefault((step.name, *_modes(step.module)), StepHistory())
-        if change := self._find_change(history):
+        if change := history.snapshot.first_change():  # a data set, `collate` or an optimiser may have made it
             self._refuse(history, f"{change!r} changes between steps", device)
+        if not has_native_allocator():
+            self._refuse(history, "graphs need the memory pools of torch's default allocator", device)
         if history.is_refused:
             return self._run_python(step, work, inputs)
 
@@ -205,7 +203,6 @@ class StepGraphs:
 
     def _run_python[Result](self, step: GraphStep, work: Work[Result], inputs: Sequence[Tensor]) -> Result:
         step.before_python()
-        self._python_runs += 1
         return work(inputs)
 
     def _graphs_of(self, module: nn.Module) -> ModuleGraphs:
@@ -216,16 +213,10 @@ class StepGraphs:
         graphs.round = self._round
         return graphs
 
-    def _find_change(self, history: StepHistory) -> str:
-        """Return the name of a Python value that has changed since the step was recorded, or ""."""
-        may_have_changed = history.layers_checked_at != self._python_runs  # a replay does not reach the layers
-        history.layers_checked_at = self._python_runs
-        return history.of_code.first_change() or (history.of_layers.first_change() if may_have_changed else "")
-
     def _refuse(self, history: StepHistory, reason: str, device: torch.device) -> None:
         history.is_refused, history.python = True, None
         history.by_shapes.clear()
-        history.of_layers = history.of_code = ValueSnapshot([])
+        history.snapshot = ValueSnapshot([])
         self.explain(reason, device)
 
     # Recording
@@ -276,17 +267,17 @@ class StepGraphs:
         """Run an ordinary pass. Return its results, its activity, and why no graph can replace it or ""."""
         if history.python is None:
             history.python = PythonState(step.module, step.code)
-            history.of_layers = ValueSnapshot(history.python.of_layers)
-            history.of_code = ValueSnapshot(history.python.of_code)
+            history.snapshot = ValueSnapshot([*history.python.of_code, *history.python.of_layers])
+        if obstacle := history.python.obstacle or _find_unrecordable_layer(step.module):
+            return work(), capture.GpuActivity(), obstacle
         of_writes, generators = ValueSnapshot(history.python.of_writes), host_generators()
         with capture.watching_gpu() as activity:
             results = work()
-        obstacle = history.python.obstacle or _find_unrecordable_layer(step.module)
         if activity.has_waited:
-            obstacle = obstacle or "it waits for the GPU, as code does that reads a value or calls torch.tensor"
+            obstacle = "it waits for the GPU, as code does that reads a value or calls torch.tensor"
         if library := generators.first_change():
             obstacle = obstacle or f"it draws random numbers of {library} on the host"
-        if name := self._find_change(history) or of_writes.first_change():
+        if name := history.snapshot.first_change() or of_writes.first_change():
             obstacle = obstacle or f"it changes {name!r}"
         return results, activity, obstacle
 

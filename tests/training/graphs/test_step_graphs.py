@@ -161,6 +161,42 @@ def test_a_change_that_only_the_values_show_ends_the_graphs_of_custom_code():
     assert "other results" in note
 
 
+class Scaling(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.factor, self.inner = 1.0, nn.Identity()
+        self.register_buffer("weight", torch.ones(2, device=GPU))
+        self.register_buffer("on_host", torch.ones(()))
+
+    def forward(self, x):
+        return self.inner(x) * self.factor * self.weight * float(self.on_host)
+
+
+CHANGES = {
+    "an attribute": lambda layer: setattr(layer, "factor", 2.0),
+    "a buffer": lambda layer: setattr(layer, "weight", torch.full((2,), 2.0, device=GPU)),
+    "a child": lambda layer: setattr(layer, "inner", nn.Hardtanh(2, 3)),
+    "a value on the host": lambda layer: layer.on_host.fill_(2),
+}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_outside"), [*((change, True) for change in CHANGES), ("an attribute", False), ("a child", False)]
+)
+def test_a_layer_that_changes_between_two_replays_ends_them(change, is_outside):
+    graphs, layer = StepGraphs(), Scaling()
+    step = GraphStep("scale", nn.Identity(), code=[layer]) if is_outside else GraphStep("scale", layer)
+
+    def run():
+        return graphs.run(step, lambda x: (layer(x),), (torch.ones(2, device=GPU),))[0].tolist()
+
+    assert [run() for _ in range(5)] == [[1, 1]] * 5
+    assert take_gpu_notes() == ()
+    CHANGES[change](layer)
+    assert run() == [2, 2]
+    assert "changes between steps" in take_gpu_notes()[0]
+
+
 @dataclass(frozen=True, slots=True)
 class Pair:
     x: torch.Tensor
