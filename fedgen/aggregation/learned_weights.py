@@ -1,7 +1,6 @@
 """A mean whose weights the server learns on a few samples of its own."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -10,8 +9,9 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule, check_finite
+from fedgen.basics.arrays import first_by_key
 from fedgen.basics.classification import Classification
-from fedgen.basics.partial_sort import first_by_key
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, ReportContext, Rows
 from fedgen.exhibits import ReportItem, Table
 from fedgen.machine.device import on_host

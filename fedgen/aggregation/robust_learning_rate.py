@@ -1,6 +1,5 @@
 """The robust learning rate, a defence against backdoors by a vote on the sign of every coordinate."""
 
-from dataclasses import dataclass
 from typing import Annotated
 
 import torch
@@ -9,6 +8,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 

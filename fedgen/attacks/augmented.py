@@ -1,6 +1,6 @@
 """Augmented data: benign workers that train on images warped by a nonlinear map."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from math import prod
 from typing import Annotated, ClassVar, Literal
@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change

@@ -1,7 +1,7 @@
 """An attack from a user's function of the honest updates."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from fedgen.attacks.base import BaseAttack, Distort, wide
 from fedgen.attacks.function_backdoor import build_backdoor_class, is_backdoor_function
 from fedgen.attacks.sample_function import SampleAttack, is_sample_function
+from fedgen.basics.data_classes import dataclass
 from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.custom.callable_classes import adapt_class

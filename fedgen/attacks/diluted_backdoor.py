@@ -1,6 +1,5 @@
 """A backdoor that is hidden under copies of honest updates."""
 
-from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -9,6 +8,7 @@ from torch import Tensor
 
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

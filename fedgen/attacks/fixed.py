@@ -1,6 +1,5 @@
 """Attacks that send a constant or zero update."""
 
-from dataclasses import dataclass
 from typing import Annotated
 
 import torch
@@ -9,6 +8,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -1,6 +1,5 @@
 """Attacks that send non-finite or huge values and invalid weights."""
 
-from dataclasses import dataclass
 from math import inf, nan
 from typing import Annotated, Literal
 
@@ -11,6 +10,7 @@ from torch import Tensor
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.fixed import Fill
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

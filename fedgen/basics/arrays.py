@@ -1,4 +1,4 @@
-"""The type of numpy arrays."""
+"""The type of NumPy arrays, and small functions of them."""
 
 from typing import Any
 
@@ -31,3 +31,15 @@ def coarse(values: Array) -> Array:
             error = np.abs(feature - feature.astype(np.float32)).max()
             loses_digits[place] = np.isfinite(error) and error > TOLERANCE * feature.std()
     return loses_digits
+
+
+def first_by_key(values: Array, keys: Array, count: int) -> Array:
+    """Return the first `count` values of a stable sort by their keys, without sorting the others.
+
+    >>> first_by_key(np.array([10, 11, 12, 13]), np.array([5, 1, 5, 0]), 3).tolist()
+    [13, 11, 10]
+    """
+    if 0 < count < len(values):
+        is_late = keys > np.partition(keys, count - 1)[count - 1]
+        values, keys = values[~is_late], keys[~is_late]
+    return values[keys.argsort(kind="stable")[:count]]

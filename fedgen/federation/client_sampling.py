@@ -14,8 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.arrays import Array
-from fedgen.basics.partial_sort import first_by_key
+from fedgen.basics.arrays import Array, first_by_key
 from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.machine.random_generator import system_uniform
 from fedgen.network.scheduling.churn import Churn

@@ -2,13 +2,15 @@
 
 import os
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from tempfile import TemporaryFile
 from typing import IO
 from weakref import finalize
 
 import numpy as np
 from numpy.typing import NDArray
+
+from fedgen.basics.data_classes import dataclass
 
 Bytes = NDArray[np.uint8]
 

@@ -3,11 +3,12 @@
 They are computed on the device of the samples. Their normal numbers and orders come from the host's generator.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.blur import blurred_geometry
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.statistics import Scatter, Statistics

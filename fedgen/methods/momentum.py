@@ -1,11 +1,12 @@
 """Worker momentum: clients send a moving average of their updates, whose low variance exposes attackers."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Annotated
 
 import torch
 from pydantic import Field
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.registry import register

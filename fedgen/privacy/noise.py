@@ -1,6 +1,5 @@
 """The sources of privacy noise, and the mechanisms behind `privacy.epsilon` and GGEUR's epsilon."""
 
-from dataclasses import dataclass
 from functools import cached_property
 from math import sqrt
 from typing import ClassVar
@@ -8,6 +7,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise

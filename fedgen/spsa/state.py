@@ -13,12 +13,13 @@ Besides the flat model [d] under "model", the state has:
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors

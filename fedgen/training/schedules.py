@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import cos, inf, pi
 from typing import Annotated, Any, Protocol
@@ -10,6 +9,7 @@ from typing import Annotated, Any, Protocol
 from pydantic import Field
 from torch.optim.lr_scheduler import LRScheduler
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.custom.arguments import CONVENTIONS, bind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError

@@ -1,11 +1,11 @@
 """A run as a small card of HTML, for notebooks: its state, the curve of its leading metric, its folder."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from typing import Any
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.evaluation.units import Units

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgen.basics.partial_sort import first_by_key
+from fedgen.basics.arrays import first_by_key
 
 
 @given(keys=st.lists(st.integers(0, 6), max_size=30), count=st.integers(0, 32))

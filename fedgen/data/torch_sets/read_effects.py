@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from itertools import chain
 from operator import is_
 from types import FunctionType, ModuleType
@@ -11,6 +10,7 @@ from zlib import crc32
 import numpy as np
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.custom.analysis.data_generators import MAX_LENGTH, reachable_from
 
 HASHED_BYTES = 1 << 20

@@ -1,7 +1,6 @@
 """The tokenizer of a pretrained model."""
 
-from dataclasses import dataclass
-
+from fedgen.basics.data_classes import dataclass
 from fedgen.data.hub_models import HubSnapshot, Revision
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.registry import register

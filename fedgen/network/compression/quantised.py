@@ -1,6 +1,5 @@
 """Quantisation: every coordinate of an update is sent with few bits."""
 
-from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -10,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from fedgen.basics.classification import Classification
+from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.network.compression.base import (
     Coding,

@@ -1,7 +1,6 @@
 """Client selection: its interface, and the schemes that keep no memory."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
 import numpy as np
@@ -9,8 +8,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.arrays import first_by_key
 from fedgen.basics.classification import Classification
-from fedgen.basics.partial_sort import first_by_key
+from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams

@@ -2,13 +2,14 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_records import to_json
 from fedgen.basics.json_types import Json
 from fedgen.basics.new_data import reading_new_data

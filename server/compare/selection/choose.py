@@ -6,9 +6,10 @@ With `select.at`, they are compared by their *trials*, the runs at these values,
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import fmean
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, as_hashable, is_within

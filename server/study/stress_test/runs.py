@@ -5,9 +5,10 @@ A *case* is a pair (rule, attack), and has one run per seed.
 
 from collections.abc import Mapping
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.objects import rename_references

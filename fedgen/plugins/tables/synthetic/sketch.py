@@ -1,13 +1,14 @@
 """Adaptive histograms of single columns, whose intervals are split where many rows lie."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf, isnan, log, nan
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array, Tensors
 from fedgen.plugins.tables.synthetic.grid import PARTS, Numbers, Whole, split
 

@@ -12,12 +12,13 @@ A peer is *due* in the tick in which its training ends, and then sends its model
 - A *dropout* only loses the training that is due. That does not make it silent or absent.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.training import Messages
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
