@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 from weakref import WeakSet
 
 from fedgen.basics.annotations import signature_of
+from fedgen.basics.json_types import SCALARS
 from fedgen.errors import SettingError
 
 REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
@@ -42,7 +43,8 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
     """
     if isinstance(value, Mapping):
         for name, item in value.items():
-            yield from references_in(item, f"{key}.{name}" if key else name)
+            if type(item) not in SCALARS or is_reference(item):
+                yield from references_in(item, f"{key}.{name}" if key else name)
     elif isinstance(value, list | tuple):
         for item in value:
             yield from references_in(item, key)

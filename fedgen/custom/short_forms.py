@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from fedgen.basics.json_types import SCALARS
 from fedgen.custom.objects import is_collection
 from fedgen.errors import SettingError
 
@@ -112,6 +113,8 @@ def to_python(value: Any) -> Any:
     >>> to_python(range(2)), to_python((0, 1)), to_python("01")
     ([0, 1], (0, 1), '01')
     """
+    if type(value) in SCALARS:
+        return value
     if hasattr(type(value), "tolist"):
         value = value.tolist()
         return float(value) if type(value).__name__ == "longdouble" else value  # which `tolist` keeps

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from fedgen.basics.json_types import Table
+from fedgen.basics.json_types import SCALARS, Table
 
 ABSENT = object()
 """A sentinel default for `get`."""
@@ -70,4 +70,7 @@ def strings_in_settings(value: object) -> Iterator[str]:
         yield value
     elif isinstance(value, Mapping | list | tuple):
         for member in value.values() if isinstance(value, Mapping) else value:
-            yield from strings_in_settings(member)
+            if isinstance(member, str):
+                yield member
+            elif type(member) not in SCALARS:
+                yield from strings_in_settings(member)

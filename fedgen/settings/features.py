@@ -3,10 +3,10 @@
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from fedgen import registry
+from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice, name_of, name_with_wrappers
 from fedgen.settings.idle import SIMULATED, SettingValues
@@ -32,13 +32,17 @@ class Undecided(Exception):
 
 
 class ExperimentSetup(SettingValues):
-    """An experiment's settings by dotted key, and the `Components` or `Federation` as far as it has been built."""
+    """An experiment's settings by dotted key, and the `Components` or `Federation` as far as it has been built.
+
+    It keeps the `matches` of the features, which many rows share, and so serves for one pass over the rows only.
+    """
 
     experiment: Any
 
     def __init__(self, experiment: Any, built: object = None) -> None:
         super().__init__(experiment, "", {}, {})
         self._built = built
+        self.matches: dict[Feature, FeatureMatch | None] = {}
 
     def built(self, name: str) -> Any:
         """Return an attribute of the federation, such as "method". Raises Undecided if it has none yet."""
@@ -90,7 +94,7 @@ class FeatureMatch(NamedTuple):
     keys: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Feature:
     """A feature's title in the reference, and a function that finds it in a setup or raises Undecided."""
 
@@ -99,10 +103,12 @@ class Feature:
 
     def match(self, setup: ExperimentSetup) -> FeatureMatch | None:
         """Return the feature as the experiment has it, or None if it is absent or undecided."""
-        try:
-            return self.find(setup)
-        except Undecided:
-            return None
+        if self not in setup.matches:
+            try:
+                setup.matches[self] = self.find(setup)
+            except Undecided:
+                setup.matches[self] = None
+        return setup.matches[self]
 
     def __or__(self, other: Feature) -> Feature:
         return Feature(f"{self.title} or {other.title}", lambda setup: self.match(setup) or other.match(setup))

@@ -2,6 +2,7 @@
 
 import dis
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import pairwise
 from types import CodeType, FunctionType
 
@@ -16,15 +17,21 @@ def walk_code(code: CodeType) -> Iterator[CodeType]:
             yield from walk_code(constant)
 
 
+@lru_cache(maxsize=1024)
+def instructions_of(code: CodeType) -> tuple[dis.Instruction, ...]:
+    """Disassemble a code object. It is immutable, so a function that is defined anew or reloaded has another one."""
+    return tuple(dis.get_instructions(code))
+
+
 def global_names_in(code: CodeType) -> Iterator[str]:
     """Yield the global and built-in names that a code object reads."""
-    return (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+    return (each.argval for each in instructions_of(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
 
 
 def written_globals(function: FunctionType) -> Iterator[str]:
     """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
     for code in walk_code(function.__code__):
-        instructions = [*dis.get_instructions(code)]
+        instructions = instructions_of(code)
         # The assignment `NAME[key] = value` begins at the same source position as its load of NAME.
         item_assignments = {_start_of(current) for current in instructions if current.opname == "STORE_SUBSCR"}
         for current, following in pairwise(instructions):

@@ -4,13 +4,12 @@ Bytecode does not show to which object an attribute belongs. So `config.LR` coun
 module `config`, and the name LR occurs anywhere in the scanned code.
 """
 
-import dis
 import os
 import sys
 from collections.abc import Container, Iterable, Iterator
 from types import CodeType, FunctionType, ModuleType
 
-from fedgen.custom.analysis.bytecode import global_names_in, walk_code
+from fedgen.custom.analysis.bytecode import global_names_in, instructions_of, walk_code
 
 READS_ANY_ATTRIBUTE = {"getattr", "vars", "__dict__"}
 READS_ENVIRONMENT = {"environ", "getenv"}
@@ -106,7 +105,7 @@ def _possible_imports(code: CodeType, package: str) -> set[str]:
 
 def import_statements(code: CodeType) -> Iterator[tuple[str, int]]:
     """Yield the module and the number of leading dots of each import: ("config", 2) for `from ..config import LR`."""
-    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    instructions = [each for each in instructions_of(code) if each.opname != "EXTENDED_ARG"]
     for position, instruction in enumerate(instructions):
         if instruction.opname == "IMPORT_NAME":  # the two instructions before it load the level and the imported names
             yield instruction.argval, instructions[position - 2].argval

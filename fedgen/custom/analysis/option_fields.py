@@ -10,7 +10,7 @@ from functools import partial
 from types import CellType, CodeType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from fedgen.custom.analysis.bytecode import walk_code
+from fedgen.custom.analysis.bytecode import instructions_of, walk_code
 from fedgen.custom.analysis.passed_arguments import Load, simple_calls
 from fedgen.custom.origin import is_user_code
 
@@ -103,7 +103,7 @@ def _accesses_of(
 ) -> Iterator[_Access | None]:
     """Yield what each load of a variable reads, also in the functions that get it as an argument; None if no field."""
     for code in walk_code(function.__code__):
-        instructions = list(dis.get_instructions(code))
+        instructions = instructions_of(code)
         last = len(instructions) - 1
         if not is_global and READS_ANY_LOCAL.intersection(code.co_names):
             yield None

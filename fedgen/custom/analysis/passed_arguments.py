@@ -1,10 +1,11 @@
 """Finds in the bytecode of a function the variables that it passes to other functions."""
 
-import dis
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple
+
+from fedgen.custom.analysis.bytecode import instructions_of
 
 LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW")
 LOADS_OF_TWO = ("LOAD_FAST_LOAD_FAST", "LOAD_FAST_BORROW_LOAD_FAST_BORROW")
@@ -26,7 +27,7 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
     A call of any method `get` is yielded as one of `dict.get`.
     """
     stack: list[Load] = []  # the known top of the real stack
-    for instruction in dis.get_instructions(code):
+    for instruction in instructions_of(code):
         operation, argument, offset = instruction.opname, instruction.argval, instruction.offset
         if instruction.is_jump_target:  # another path may arrive here with other values
             stack.clear()

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedgen.custom.analysis.bytecode import walk_code
+from fedgen.custom.analysis.bytecode import instructions_of, walk_code
 from fedgen.custom.origin import is_importable
 
 SHAPE_ATTRIBUTES = ("shape", "ndim", "dtype", "device")
@@ -176,7 +176,7 @@ def _names_in_access(function: CodeType, load: dis.Instruction, path: Sequence[o
 
 def _looks_up_members(method: object) -> bool:
     """Return whether a method calls `getattr(self, name)` with a name that it computes."""
-    steps = [*dis.get_instructions(method)] if isinstance(method, FunctionType) else []
+    steps = instructions_of(method.__code__) if isinstance(method, FunctionType) else ()
     return any(
         call.argval == "getattr"
         and owner.argrepr.partition(",")[0] == "self"
@@ -201,7 +201,7 @@ def _follow(value: Any, path: Iterable[object]) -> object:
 
 def _accesses(code: CodeType) -> Iterator[tuple[dis.Instruction, list[object], bool]]:
     """Yield each load, the attributes and constant keys that follow it, and whether they end in a size or shape."""
-    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    instructions = [each for each in instructions_of(code) if each.opname != "EXTENDED_ARG"]
     position = 0
     while position < len(instructions):
         load, start = instructions[position], position

@@ -12,13 +12,15 @@ import io
 import os
 import sys
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from torch import Tensor
 
+from fedgen.basics.data_classes import dataclass
+from fedgen.custom.analysis.bytecode import instructions_of
 from fedgen.custom.analysis.code_scan import CodeScan, qualified_name
 from fedgen.custom.analysis.fingerprint import Hasher, globals_read_by
 from fedgen.custom.analysis.job_environment import JobValues
@@ -265,7 +267,7 @@ class _PortableReader(VariableReader):
             return super()._parts(value)
         steps = []
         constants = []
-        for instruction in dis.get_instructions(value):
+        for instruction in instructions_of(value):
             if instruction.opcode in dis.hasconst:
                 constants.append(value.co_consts[instruction.arg or 0])
                 steps.append(instruction.opname)

@@ -104,9 +104,10 @@ def _texts_for_custom_code(settings: object) -> Iterator[str]:
 
 def _custom_names(tables: object) -> tuple[str, ...]:
     """Return the import paths and references of the user's code in some settings, also of registered components."""
-    registered = registry.registered_by_user(set(strings_in_settings(tables)))
-    paths = {f"{module}:{name}": module for module, name in own_sources.named_parts([tables, *registered])}
-    references = {reference for _, reference in objects.references_in(tables)}
+    texts = set(strings_in_settings(tables))
+    registered = registry.registered_by_user(texts)
+    paths = {f"{module}:{name}": module for module, name in own_sources.named_parts([*texts, *registered])}
+    references = set(filter(objects.is_reference, texts))
     user_paths = {path for path, module in paths.items() if module == MAIN_MODULE or own_sources.file_of(module)}
     return tuple(sorted(references | user_paths))
 
@@ -148,7 +149,7 @@ class CurrentCode:
             **self._variable_fields(code.components, folder, like),
             packages=self._read_versions(imported | own_sources.named_modules(experiment)),
         )
-        identity = self._with_named_inputs(identity, experiment, folder, like)
+        identity = self._with_named_inputs(identity, experiment, code, folder, like)
         if like is None:
             return identity
         if any(objects.is_reference(name) and not objects.lookup(name) for name in (*code.components, *code.data)):
@@ -161,10 +162,9 @@ class CurrentCode:
         return replace(identity, files=identity.files | others)
 
     def _with_named_inputs(
-        self, identity: CodeIdentity, experiment: Experiment, folder: Path, like: CodeIdentity | None
+        self, identity: CodeIdentity, experiment: Experiment, code: CustomCode, folder: Path, like: CodeIdentity | None
     ) -> CodeIdentity:
         """Add the files and environment variables that the code names, and describe what it reads besides."""
-        code = CustomCode.of(experiment)
         if not code.components:
             return replace(identity, inputs=NamedInputs())
         inputs = self._read_inputs(code, folder.resolve().parent)

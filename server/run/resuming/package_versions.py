@@ -19,13 +19,11 @@ def package_versions(modules: Iterable[str]) -> dict[str, str]:
 def _versions_of(module: str) -> Iterator[tuple[str, str]]:
     """Yield the packages that provide a module. Most have its name, which spares the slow search of all of them."""
     try:
-        metadata.version(module)
-        packages = [module]
+        yield module, metadata.version(module)
     except metadata.PackageNotFoundError:
-        packages = _packages_by_module(tuple(sys.path)).get(module, [])
-    for package in packages:
-        with suppress(metadata.PackageNotFoundError):
-            yield package, metadata.version(package)
+        for package in _packages_by_module(tuple(sys.path)).get(module, []):
+            with suppress(metadata.PackageNotFoundError):
+                yield package, metadata.version(package)
 
 
 @cache

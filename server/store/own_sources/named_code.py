@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 
 from fedgen.custom import objects
+from fedgen.files.keys import strings_in_settings
 from fedgen.settings.experiment import Experiment
 
 NAMED = re.compile(r"([A-Za-z_][\w.]*):([A-Za-z_]\w*)")
@@ -28,12 +29,6 @@ def named_in_main(experiment: Experiment) -> list[str]:
 
 def named_parts(value: object) -> Iterator[tuple[str, str]]:
     """Yield (module, name) of each "module:name" in nested tables and lists."""
-    if isinstance(value, str):
-        if match := NAMED.fullmatch(value):
+    for text in strings_in_settings(value):
+        if ":" in text and (match := NAMED.fullmatch(text)):
             yield match[1], match[2]
-    elif isinstance(value, Mapping):
-        for item in value.values():
-            yield from named_parts(item)
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from named_parts(item)
