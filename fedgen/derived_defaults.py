@@ -54,6 +54,7 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("start", "the method's suggestions; data.dataset.missing", "federation.defaults.resolve_auto:apply_suggestions"),
 
     ("data", "data.split_seed", "federation.defaults.resolve_auto:resolve_split_seed"),
+    ("data", "data.split_reading", "federation.data.inherited_split:with_inherited_split"),
 
     ("trial", "model.trained.units", "federation.defaults.shift_units:with_shift_units"),
     ("trial", "model.output", "federation.defaults.gan_output:with_gan_output"),

@@ -1,6 +1,7 @@
 """Splits off a test set from data that has none."""
 
 from collections.abc import Sequence
+from math import ceil
 from typing import Annotated
 
 import numpy as np
@@ -11,6 +12,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Places
 from fedgen.data.archive import Arrays
+from fedgen.data.copies import find_originals, number_samples
 from fedgen.errors import SettingError
 from fedgen.files.categories import FEW
 from fedgen.streams import words
@@ -18,47 +20,58 @@ from fedgen.streams import words
 Share = Annotated[float, Field(gt=0, lt=1)]
 
 
-def draw_test_mask(share: float, labels: Array, where: str, groups: Sequence[Array] = ()) -> NDArray[np.bool_]:
+def draw_test_mask(
+    share: float, labels: Array, where: str, groups: Sequence[Array] = (), originals: Array | None = None
+) -> NDArray[np.bool_]:
     """Return the mask bool[s] of a stratified test split of fraction `share`, independent of the experiment's seed.
 
     One sample of each class stays in the training set, and so does one of each value of the groups[s], such as owners,
-    while that leaves enough. Labels with many values, such as numbers, form a single stratum.
+    while that leaves enough. Labels with many values, such as numbers, form a single stratum. A copy follows its
+    original (see `copies.py`), unless no test sample would be left.
 
     >>> labels = np.array([0, 0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 2])
     >>> test = draw_test_mask(0.25, labels, "")
     >>> labels[test].tolist()
     [0, 0, 1]
     """
+    original = np.arange(len(labels)) if originals is None else originals
+    copies = np.bincount(original)
     classes, places = np.unique(labels, return_inverse=True)
-    if len(classes) > max(FEW, len(labels) / 2):
+    if len(classes) > max(FEW, np.count_nonzero(copies) / 2):
         places = np.zeros(len(labels), np.int64)
     keys = words(0, "test", 0, np.arange(len(labels)), 1)[:, 0]
-    order = np.lexsort((keys, places))
-    spared = np.append(True, np.diff(places[order]) != 0)
+    order = np.lexsort((keys[original], copies[original], places[original]))  # the test set gets all sizes alike
+    spared = _first_of_each(places, order)
     count = int(share * len(labels) + 0.5)
     if not 0 < count <= int((~spared).sum()):
         raise SettingError(
             f"{where}: test = {share} of {len(labels)} samples in {int(spared.sum())} classes are {count}, and one of "
             "each class is for training; give another share, or more samples"
         )
-    test = _spread(order[~spared], count, len(labels))
+    test = _spread(order, spared, count, original)
     for group in groups:
         if len({*group[~test].tolist()}) == len({*group.tolist()}):
             continue
-        _, first = np.unique(group[order], return_index=True)
-        also = spared.copy()
-        also[first] = True
+        also = spared | _first_of_each(group, order)
         if count <= int((~also).sum()):
             spared = also
-            test = _spread(order[~spared], count, len(labels))
-    return test
+            test = _spread(order, spared, count, original)
+    return test if test.any() else draw_test_mask(share, labels, where, groups)
 
 
-def _spread(free: Array, count: int, samples: int) -> NDArray[np.bool_]:
-    """Return the mask bool[s] of `count` evenly spaced samples among `free`."""
-    test = np.zeros(samples, np.bool_)
-    test[free[((np.arange(count) + 0.5) * len(free) / count).astype(np.int64)]] = True
-    return test
+def _first_of_each(values: Array, order: Array) -> NDArray[np.bool_]:
+    """Return the mask bool[s] of the first sample in this order for each of the values[s]."""
+    is_first = np.zeros(len(values), np.bool_)
+    is_first[order[np.unique(values[order], return_index=True)[1]]] = True
+    return is_first
+
+
+def _spread(order: Array, spared: NDArray[np.bool_], count: int, original: Array) -> NDArray[np.bool_]:
+    """Return the mask bool[s] of evenly spaced originals that are not spared, with their copies: about `count`."""
+    is_free = ~np.isin(original, original[spared])
+    free = order[is_free[order] & (original[order] == order)]
+    chosen = min(len(free), ceil(count * len(free) / max(1, int(is_free.sum()))))
+    return np.isin(original, free[((np.arange(chosen) + 0.5) * len(free) / max(1, chosen)).astype(np.int64)])
 
 
 ShareOfFile = Annotated[Share, Field(description="fraction of the samples used as the test set, if none is given")]
@@ -85,7 +98,8 @@ def with_test_part(arrays: Arrays, share: float, labels: Array | None, where: st
             )
     named = ("client_train", "domain_train") if ReadingRules(reading).splits_by_group else ()
     groups = [parts[name] for name in named if name in parts and parts[name].ndim == 1]
-    test = draw_test_mask(share, np.zeros(len(x)) if labels is None or labels.ndim != 1 else labels, where, groups)
+    strata = np.zeros(len(x)) if labels is None or labels.ndim != 1 else labels
+    test = draw_test_mask(share, strata, where, groups, find_originals(lambda: number_samples(x)))
     held_out = {name.replace("_train", "_test"): array[test] for name, array in parts.items()}
     training = {name: array[~test] for name, array in parts.items()}
     return {**arrays, **training, **held_out, "places": np.flatnonzero(~test)}

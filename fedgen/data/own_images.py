@@ -15,6 +15,7 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import has_owner_array, note_unused_arrays, read_user_arrays
 from fedgen.data.client_files import KEY, TEST, ClientPaths, Name, client_paths, common_name
+from fedgen.data.copies import find_originals, number_images
 from fedgen.data.dataset import Source
 from fedgen.data.file_warnings import quote_files, warn_of_held_out_names
 from fedgen.data.holdout import Share, draw_test_mask, places_of, with_test_part
@@ -202,7 +203,8 @@ class OwnImages(Source):
         if has_test_files:
             is_test = np.arange(len(labels)) >= len(listed[0])
         else:
-            is_test = draw_test_mask(float(self.test), strata, str(path), groups)
+            originals = find_originals(lambda: number_images(images))
+            is_test = draw_test_mask(float(self.test), strata, str(path), groups, originals)
         splits = ~is_test, is_test
 
         samples = (samples_of(images, torch.from_numpy(np.flatnonzero(split)), reader.content) for split in splits)

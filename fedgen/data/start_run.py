@@ -11,6 +11,7 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from fedgen import registry
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader
@@ -114,23 +115,46 @@ def _scaling_in_file(file: Any) -> tuple[str | None, Scaling | None]:
     return (file.metadata() or {}).get(METADATA), units
 
 
-def split_seed_of(weights: str | None, dataset: Dataset, settings: Mapping[str, object]) -> int | None:
-    """Return the earlier seed of the split if the data are the same, by their hash or their `data.dataset`."""
-    if weights is None:
-        return None
-    folder = weights_file(weights).parent
-    if is_file(folder / "resolved.toml"):
-        record, tables = _read(folder, "environment.json"), _read(folder, "resolved.toml")
-    else:
-        record = _read(folder, "card.json")
-        tables = get(record, "training.experiment", {})
-    earlier = get(tables, "data.dataset", {})
-    shared_keys = (earlier.keys() & settings.keys()) - {"reading"}
-    has_same_settings = "name" in shared_keys and all(earlier[key] == settings[key] for key in shared_keys)
-    if not has_same_settings and get(record, "data.sha256") != dataset.sha256:
-        return None
-    seed: int | None = get(tables, "data.split_seed", get(tables, "experiment.seed"))
-    return seed
+@dataclass(frozen=True)
+class StartRun:
+    """The settings of an earlier run and its environment.json or card.json. Both are empty if there is no such run."""
+
+    tables: Mapping[str, Any] = field(default_factory=dict)
+    record: Mapping[str, Any] = field(default_factory=dict)
+
+    @classmethod
+    def of_weights(cls, weights: str | None) -> StartRun:
+        try:
+            folder = None if weights is None else weights_file(weights).parent
+        except SettingError:  # loading the weights explains it
+            return cls()
+        return cls() if folder is None else cls._read(folder)
+
+    @classmethod
+    def of_generator(cls, generator: str | None) -> StartRun:
+        folders = [Path(folder, generator) for folder in ("", *registry.search_folders())] if generator else []
+        return next((run for run in map(cls._read, folders) if run.tables), cls())
+
+    @classmethod
+    def _read(cls, folder: Path) -> StartRun:
+        if is_file(folder / "resolved.toml"):
+            return cls(_read(folder, "resolved.toml"), _read(folder, "environment.json"))
+        card = _read(folder, "card.json") if is_file(folder / "card.json") else {}
+        return cls(get(card, "training.experiment", {}), card)
+
+    @property
+    def split_seed(self) -> int | None:
+        seed: int | None = get(self.tables, "data.split_seed", get(self.tables, "experiment.seed"))
+        return seed
+
+    def had_data(self, settings: Mapping[str, object], dataset: Dataset | None) -> bool:
+        """Return whether the data are the same, by their `data.dataset` or by their hash."""
+        earlier = get(self.tables, "data.dataset", {})
+        shared_keys = (earlier.keys() & settings.keys()) - {"reading"}
+        if "name" in shared_keys and all(earlier[key] == settings[key] for key in shared_keys):
+            return True
+        sha256 = get(self.record, "data.sha256")
+        return sha256 is not None and dataset is not None and sha256 == dataset.sha256
 
 
 def fits(scaling: Scaling, shape: tuple[int, ...]) -> bool:

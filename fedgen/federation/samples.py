@@ -20,7 +20,14 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
+from fedgen.data.copies import originals_in
 from fedgen.data.embedded.encoder_device import cache_label
+from fedgen.federation.data.inherited_split import (
+    keeps_copies_together,
+    runs_that_split_singly,
+    splitting_singly,
+    with_inherited_split,
+)
 from fedgen.federation.data.reading import (
     build_source,
     create_input_trial,
@@ -104,8 +111,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
                 return _CACHE[key]
         _CACHE.clear()  # before the next one needs memory
     TAKEN.clear()  # forgets the measurements of the previous data set
-    dataset = read_with_trial(experiment, input_trial)
-    dataset = standardise_data(experiment, dataset)
+    dataset = _read_standardised(experiment, input_trial)
     loaded = Loaded.of(dataset)
     if _CACHE is not None:
         has_tokens_for_model = may_feed_transformers(experiment) and _may_depend_on_text_model(experiment, dataset)
@@ -113,6 +119,19 @@ def load_dataset(experiment: Experiment) -> Loaded:
         depends_on_module = bool(dataset.label_names) or was_tried or has_tokens_for_model
         _CACHE[key_with_module if depends_on_module else key_without_module] = loaded
     return loaded
+
+
+def _read_standardised(experiment: Experiment, input_trial: InputTrial | None) -> Dataset:
+    """Read the data set, with the test samples of an earlier run if it has that run's data under another name."""
+    dataset = standardise_data(experiment, read_with_trial(experiment, input_trial))
+    has_drawn_test = dataset.places is not None and dataset.places.is_random
+    if not has_drawn_test or not runs_that_split_singly(with_inherited_split(experiment, dataset)):
+        return dataset
+    if originals_in(dataset) is None:
+        return dataset
+    # The hash of the data depends on the split, so only the earlier rule can show that they are the same.
+    as_earlier = standardise_data(experiment, read_with_trial(splitting_singly(experiment), input_trial))
+    return dataset if keeps_copies_together(with_inherited_split(experiment, as_earlier)) else as_earlier
 
 
 def _may_depend_on_text_model(experiment: Experiment, dataset: Dataset) -> bool:
@@ -150,6 +169,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "partition_column": str(data.partition.params.get("by", "")),
         "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision, cache_label()),
         "seed_loading": data.seed_loading,
+        "split": (data.split_reading, [run.record.get("data") for run in runs_that_split_singly(experiment)]),
         "has_regression_loss": has_regression_loss(experiment),
         "trains_gan": trains_gan(experiment),
         "may_feed_transformers": may_feed_transformers(experiment),

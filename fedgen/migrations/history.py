@@ -195,6 +195,8 @@ HISTORY: tuple[SettingChange, ...] = (
     Since("0.12", "model.centred_head", before=False, where=conditions.may_centre_head),
     Since("0.12", "data.measure_targets", before=False, where=predicates.may_scale_declared_targets),
     Historical("0.12", "data.scaling_reading", before=0, where=conditions.may_scale_table_or_by_quartiles),
+    # 0.13
+    Historical("0.13", "data.split_reading", before=0, where=conditions.has_unpublished_data),
 )
 """All changes, oldest first."""
 

@@ -43,6 +43,7 @@ def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
         if get(config, key) in ("model", "weights"):
             config = put(config, key, True)
     config = put(config, "data.scaling_reading", 1)  # which hardly ever makes a difference
+    config = put(config, "data.split_reading", 1)  # the corrections name the runs for which it does
     # The readings of `model.weights` differ only under written values. Version 0.10 took `compute_loss` for false.
     is_read_alike = len(defaults) == len(SCALING_KEYS) and not get(config, "training.compute_loss")
     return put(config, "model.weights_reading", 1) if is_read_alike else config

@@ -250,6 +250,11 @@ def _skews_without_given_tests(run: StoredRun) -> bool:
     return bool(has_given_tests) and _has_any(run, "data", "feature_skew")
 
 
+def _has_copies_in_drawn_test(run: StoredRun) -> bool:
+    texts = (b"test samples also occur in the training set", b"test samples are held out at random")
+    return all(events_with(run.folder, text) for text in texts)
+
+
 def _keeps_frozen_dropout(run: StoredRun) -> bool:
     is_switched_off = get(run.config, "model.frozen_dropout") is False and ":" in get(run.config, "model.name", "")
     return is_switched_off and any(events_with(run.folder, b"it has running statistics"))
@@ -742,6 +747,12 @@ CORRECTIONS: tuple[Correction, ...] = (
         "declared_targets",
         "the declared range scaled the targets, which spoils the fit if it is far wider than their spread",
         _scales_by_declared_range,
+        is_kept=True,
+    ),
+    Correction(
+        "split_copies",
+        "copies of a sample got into both sides of fedgen's own split, so the held-out metrics may be too good",
+        _has_copies_in_drawn_test,
         is_kept=True,
     ),
 )

@@ -16,6 +16,7 @@ from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.seeding import seeded
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.copies import with_input_numbers
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.custom_encoder import embed, join_batches
 from fedgen.data.embedded.embeddings import (
@@ -193,7 +194,7 @@ def encode_dataset(inner: Dataset, encoding: Encoding, table: Mapping[str, objec
         intake_of(inner), encoding.name, encoding.parameters, factor, table, tensors_to_base64(learned)
     )
     return replace(
-        inner,
+        with_input_numbers(inner),
         name=f"{inner.name} by {encoding.name}",
         x=x,
         test_x=test_x,

@@ -18,6 +18,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import DataFile, FileSplit
 from fedgen.data.embedded.embeddings import pin_revision
+from fedgen.data.copies import find_originals, number_values
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.chat_format import ChatFormat, TokenisedConversation
 from fedgen.data.language.conversations import Columns, Conversation
@@ -112,7 +113,8 @@ class Chat(TextSource):
         owners = np.array([each.client for each in conversations])
         groups = np.array([each.group for each in conversations])
         is_in_test_file = np.arange(len(conversations)) >= len(training)
-        facts = files.hold_out(SampleFacts(owners, groups, is_in_test_file))
+        originals = find_originals(lambda: number_values(repr(each.prompt) for each in conversations))
+        facts = files.hold_out(SampleFacts(owners, groups, is_in_test_file), originals)
 
         # A conversation gives any number of samples. `numbers` has the index in `conversations` of each sample.
         prompts = self._prompts()

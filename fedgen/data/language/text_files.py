@@ -101,12 +101,13 @@ class TextFiles:
     def has_owners(self) -> bool:
         return self.client is not None or bool(self.train.clients)
 
-    def hold_out(self, facts: SampleFacts, labels: Array | None = None) -> SampleFacts:
+    def hold_out(self, facts: SampleFacts, originals: Array | None, labels: Array | None = None) -> SampleFacts:
         """Draw the test samples, if there are no test files. The split is stratified by labels[s], or else by owner."""
         if self.share is None:
             return facts
         strata = facts.owner if labels is None else labels
-        return replace(facts, is_test=draw_test_mask(self.share, strata, self.train.name, [facts.owner, facts.group]))
+        is_test = draw_test_mask(self.share, strata, self.train.name, [facts.owner, facts.group], originals)
+        return replace(facts, is_test=is_test)
 
     def annotate(self, dataset: Dataset, facts: SampleFacts, reading: int = 2) -> Dataset:
         """Give a data set the owners of its samples, the partition's column, and the places of held-out samples."""

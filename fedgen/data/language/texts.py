@@ -23,6 +23,7 @@ from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.data.class_labels import join_classes, warn_of_unrelated_classes, with_original_places
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
+from fedgen.data.copies import find_originals, number_values
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
 from fedgen.data.language.class_labels import declared_classes, number_declared, without_missing_labels
 from fedgen.data.language.text_columns import TextColumns
@@ -210,7 +211,8 @@ class Sentences(TextSource):
             )
 
         # If the test set is drawn, it is stratified by class, which a regression does not have.
-        facts = files.hold_out(read.facts, None if is_regression else labels)
+        inputs = number_values(zip(texts, *further_texts, strict=True))
+        facts = files.hold_out(read.facts, find_originals(lambda: inputs), None if is_regression else labels)
         splits = ~facts.is_test, facts.is_test
 
         classes: tuple[str, ...] = ()
@@ -231,7 +233,8 @@ class Sentences(TextSource):
         x, test_x = encode(training_texts, test_texts)
 
         kind: TargetKind = "numbers" if is_regression else "classes"
-        dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=remarks)
+        inputs = np.concatenate([inputs[split] for split in splits])
+        dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=remarks, input_numbers=inputs)
         label_names = tuple(dict.fromkeys((*class_names.values(), *classes))) if follows_class_labels else ()
         dataset = replace(dataset, has_declared_order=bool(class_names), label_names=label_names)
         if is_regression and torch.equal(y, y.round()):  # such as ratings, which partitions by class can divide

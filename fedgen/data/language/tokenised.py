@@ -17,6 +17,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import FileSplit
 from fedgen.data.embedded.embeddings import build_component, pin_revision
+from fedgen.data.copies import find_originals, number_samples
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import SampleFacts, TextSource
@@ -135,7 +136,7 @@ class Corpus(TextSource):
         joined = [sequences([rows[text] for text in group], self.length) for group in groups]
         x, y = (torch.cat(part) for part in zip(*joined, strict=True))
         first_texts = np.repeat([group[0] for group in groups], [len(inputs) for inputs, _ in joined])
-        facts = files.hold_out(texts.select(first_texts))
+        facts = files.hold_out(texts.select(first_texts), find_originals(lambda: number_samples(x)))
         if files.test.files and not files.test.clients:
             test_rows = [rows[text] for text in groups[-1]]
             facts.owner[facts.is_test] = self._find_sequence_owners(test_rows, texts.owner[groups[-1]])

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.notes import Topic, WarningNote
@@ -21,9 +21,11 @@ from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.device_transfer import to_host
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.copies import find_originals, groups_copies, number_values
 from fedgen.data.targets import name_indices
+from fedgen.data.torch_sets.records import TARGETS
 from fedgen.data.torch_sets.single_opening import HOLDERS
-from fedgen.data.torch_sets.splits import Splits
+from fedgen.data.torch_sets.splits import Splits, is_pair
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import count_sample, counting_failure, say
 from fedgen.machine.device import without_autocast
@@ -230,6 +232,31 @@ def _attributes(value: object) -> list[object]:
     return [*slots, *getattr(value, "__dict__", {}).values()]
 
 
+def _number_inputs(sets: Sequence[Any]) -> Array | None:
+    """Return keys[s] that are equal for equal inputs; None unless all samples are in memory."""
+    if not all(map(_is_in_memory, sets)):
+        return None
+    samples = (data[place] for data in sets for place in range(len(data)))
+    return number_values(hashlib.blake2b(b"\0".join(_contents(_input_of(each), {}))).digest() for each in samples)
+
+
+def _is_in_memory(data: Any) -> bool:
+    """Return whether reading a sample runs no code of the user, and opens no file."""
+    if type(data) in (Subset, ConcatDataset):
+        return all(map(_is_in_memory, [data.dataset] if type(data) is Subset else data.datasets))
+    if type(data).__module__ == "datasets.arrow_dataset":
+        return not data.cache_files and data.format["type"] != "custom"
+    return type(data) in (list, tuple, TensorDataset, Tensor, np.ndarray)
+
+
+def _input_of(sample: Any) -> object:
+    """Leave out the target of a record, or of a pair whose second part is a number. Other parts may all be inputs."""
+    if isinstance(sample, Mapping):
+        return {key: value for key, value in sample.items() if key not in (*TARGETS, "client")} or sample
+    has_label = is_pair(sample) and (isinstance(sample[1], int | float) or getattr(sample[1], "shape", None) in ((), (1,)))
+    return sample[0] if has_label else sample
+
+
 def custom_dataset(
     name: str, splits: Splits, make: Callable[[], Splits], label: Callable[[Any], object] | None, unlabelled: str = ""
 ) -> Dataset:
@@ -239,8 +266,10 @@ def custom_dataset(
     classes, y = ((), torch.zeros(count, dtype=torch.int64)) if label is None else _labels(samples, count, label)
     x, owner, places = torch.arange(count), splits.owners, None
     test_x = count + torch.arange(splits.test.size)
+    inputs = _number_inputs((*splits.train.sets, *splits.validation.sets)) if groups_copies() else None
     if not len(test_x):
-        is_test = splits.draw_test(name, y.numpy(), owner)
+        is_test = splits.draw_test(name, y.numpy(), owner, find_originals(lambda: inputs))
+        inputs = None if inputs is None else np.concatenate([inputs[~is_test], inputs[is_test]])
         x, y, test_x, places = x[~is_test], y[~is_test], x[is_test], Places(np.flatnonzero(~is_test), count)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
     remarks = splits.remarks if samples.is_repeatable else (*splits.remarks, unrepeatable_warning(name))
@@ -263,6 +292,7 @@ def custom_dataset(
         remarks=remarks,
         places=places,
         samples=samples,
+        input_numbers=inputs,
     )
 
 

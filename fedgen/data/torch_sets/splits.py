@@ -76,10 +76,11 @@ class Splits:
         """Return the client int64[s] of each sample of a split, if it and the training set are given by client."""
         return torch.from_numpy(split.owners(self.train.clients)) if self.train.clients and split.clients else None
 
-    def draw_test(self, name: str, labels: Array, owners: Array | None) -> Array:
+    def draw_test(self, name: str, labels: Array, owners: Array | None, originals: Array | None) -> Array:
         """Return bool[s], the samples of pool 0, with labels[s], that become the test set. Owners keep a sample."""
         count = len(labels) - self.validation.size
-        is_test = draw_test_mask(TEST_SHARE, labels[:count], name, [] if owners is None else [owners])
+        groups = [] if owners is None else [owners]
+        is_test = draw_test_mask(TEST_SHARE, labels[:count], name, groups, None if originals is None else originals[:count])
         return np.pad(is_test, (0, self.validation.size))
 
 

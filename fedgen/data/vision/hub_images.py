@@ -16,6 +16,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.class_labels import MISSING_LABEL, check_labelled, warn_of_missing_labels, with_original_places
+from fedgen.data.copies import find_originals, number_images
 from fedgen.data.dataset import Source
 from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.hub_datasets import dataset_revision, open_splits
@@ -118,15 +119,16 @@ class HubImages(Source):
         owners = None if self.client is None else self._names(with_owners, "client", self.client)
 
         # Without a test split, one is drawn from each class of each domain.
+        images = reader.scan_all(Path(self.pretrained))
         if len(splits) > 1:
             is_test = np.arange(len(labels)) >= len(splits[self.train])
         else:
             strata = labels if domains is None else np.char.add(domains.astype(str), labels.astype(str))
             share = self.test if isinstance(self.test, float) else TEST_SHARE
-            is_test = draw_test_mask(share, strata, self._where, [] if owners is None else [owners])
+            originals = find_originals(lambda: number_images(images))
+            is_test = draw_test_mask(share, strata, self._where, [] if owners is None else [owners], originals)
         classes, (y, test_y) = self._classes(splits[self.train].features[label], labels[~is_test], labels[is_test])
 
-        images = reader.scan_all(Path(self.pretrained))
         training, test = (torch.from_numpy(np.flatnonzero(part)) for part in (~is_test, is_test))
         x, test_x = (samples_of(images, part, reader.content) for part in (training, test))
         channels, height, width = x.shape[1:]

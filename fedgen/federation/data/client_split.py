@@ -16,11 +16,12 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
 from fedgen.data.partition import Shard
 from fedgen.errors import SettingError
-from fedgen.federation.data.holding_out import hold_out_for_server, hold_out_local
+from fedgen.federation.data.holding_out import hold_out_for_server, hold_out_local, originals_for
 from fedgen.federation.data.partitioning import check_partition, divide_into_shards, find_owners
 from fedgen.federation.target_checks import has_own_data
 from fedgen.settings.experiment import Experiment
@@ -42,6 +43,7 @@ class ClientSplit:
         is_site: Whether this process is a site, which lacks the server's samples.
         given_tests: Whether `client_tests` index the data set's test set, rather than its training set.
         has_exact_counts: False if `counts` has estimates for sites that have not joined yet.
+        originals: int64[s], the first sample with the same input, if copies are kept together.
     """
 
     shards: list[Tensor]
@@ -54,6 +56,7 @@ class ClientSplit:
     is_site: bool = False
     given_tests: bool = False
     has_exact_counts: bool = True
+    originals: Array | None = None
 
     @property
     def held_out_locally(self) -> list[Tensor]:
@@ -143,11 +146,12 @@ def divide_dataset(
         if not has_own_data(experiment):
             raise
     # These clients load their own data, so a partition that fails is no obstacle. Each gets one placeholder sample.
-    training, held_out = hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
+    originals = originals_for(experiment, dataset)
+    training, held_out = hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed), originals)
     shards = [training[:1]] * experiment.data.clients
     tests = [training[:0]] * experiment.data.clients
     counts = torch.ones(len(shards), dtype=torch.int64)
-    return dataset, ClientSplit(shards, tests, training, held_out, counts, class_counts=None)
+    return dataset, ClientSplit(shards, tests, training, held_out, counts, class_counts=None, originals=originals)
 
 
 def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
@@ -159,15 +163,16 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     if ownership is not None and len(ownership.names) == section.clients:
         client_names = ownership.names
 
-    training, held_out = hold_out_for_server(experiment, dataset.labelled, ownership, streams)
+    originals = originals_for(experiment, dataset)
+    training, held_out = hold_out_for_server(experiment, dataset.labelled, ownership, streams, originals)
     whole_shards = divide_into_shards(experiment, dataset, training, streams)
     dataset = apply_feature_skew(dataset, whole_shards, skew, streams)
-    shards, tests = hold_out_local(section.client_test, whole_shards, streams)
+    shards, tests = hold_out_local(section.client_test, whole_shards, dataset, streams, originals)
     if section.client_test:
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
-    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners=client_names)
+    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners=client_names, originals=originals)
 
     # If the test set says to which client each sample belongs, it supplies the local test sets.
     test_owners = _find_test_owners(experiment, dataset)

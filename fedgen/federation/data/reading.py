@@ -15,6 +15,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import GivenLabels
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.copies import grouping_copies
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import Encoding
 from fedgen.data.embedded.encoded import encode_dataset
@@ -24,6 +25,7 @@ from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.data.torch_sets.receiver import RecordUse
 from fedgen.errors import SettingError
 from fedgen.federation.custom_training import load_function
+from fedgen.federation.data.inherited_split import keeps_copies_together, with_inherited_split
 from fedgen.federation.data.model_classes import match_classes_to_model
 from fedgen.federation.data.text_model import describe_text_model
 from fedgen.federation.data.token_heads import with_token_head
@@ -98,6 +100,7 @@ def read_for(experiment: Experiment, input_trial: InputTrial | None, record_use:
             reading_new_data(not reading_day_for(experiment)),  # a stored run has the day on which it began
             reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
             starting_from(experiment.model.weights),  # whose categories a table keeps
+            grouping_copies(keeps_copies_together(with_inherited_split(experiment, None))),
         ):
             dataset = _call_reader(experiment, source, folder, label, input_trial, record_use)
     except SettingError:
@@ -124,7 +127,8 @@ def read_for(experiment: Experiment, input_trial: InputTrial | None, record_use:
     has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
     if has_untried_module or has_custom_networks(experiment):
         dataset = _with_renumbering_note(dataset, advise_on_kind(experiment.data.dataset, dataset.kind))
-    return _apply_encoder(experiment, dataset, folder)
+    with grouping_copies(keeps_copies_together(experiment)):
+        return _apply_encoder(experiment, dataset, folder)
 
 
 def _call_reader(

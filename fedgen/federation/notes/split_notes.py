@@ -105,7 +105,8 @@ def small_validation_note(federation: Federation) -> str:
     held_out = samples - len(federation.training_indices) - local_test_samples
     planned = int(fraction * samples + 0.5)
     is_given_by_user = federation.dataset.validation > 0
-    if held_out >= planned or is_given_by_user:
+    is_rounded_to_copies = federation.client_split.originals is not None and 2 * held_out >= planned
+    if held_out >= planned or is_given_by_user or is_rounded_to_copies:
         return ""
     return (
         f"data.validation = {fraction} holds out {held_out:,} samples instead of {planned:,}, as every owner and every "

@@ -14,6 +14,7 @@ from fedgen.basics.notes import Topic, prefixed
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.client_files import FileSplit, find_test_files
+from fedgen.data.copies import find_originals, number_cells, number_samples
 from fedgen.data.holdout import draw_test_mask
 from fedgen.data.targets import owner_indices
 from fedgen.errors import ErrorCollector, SettingError
@@ -97,13 +98,20 @@ def test_rows(
     roles: Roles,
     column: str,
     settings: TableSettings,
+    x: Array | None = None,
 ) -> NDArray[np.bool_]:
-    """Return the test mask bool[s], which is `known` or is drawn as that fraction, keeping all owners in training."""
+    """Return the test mask bool[s], which is `known` or is drawn as that fraction, keeping all owners in training.
+
+    Copies are recognised by the features x[s, d] if these are encoded already, and otherwise by their cells.
+    """
     if isinstance(known, float):
         owners = [np.array(cells) for name, cells in table.columns.items() if name in (roles.client, column)]
-        known = draw_test_mask(
-            known, labels if settings.kind == "classes" else np.zeros(len(labels)), settings.path, owners
+        strata = labels if settings.kind == "classes" else np.zeros(len(labels))
+        features = (table.columns[name] for name in roles.features)
+        originals = find_originals(
+            lambda: number_cells(features, len(labels), settings.empty) if x is None else number_samples(x)
         )
+        known = draw_test_mask(known, strata, settings.path, owners, originals)
     if known.all() or not known.any():
         raise SettingError(
             f"{settings.path}: all rows are for {'testing' if known.all() else 'training'}; mark rows for both"
@@ -193,7 +201,7 @@ class DeclaredTable:
         rows = replace(rows, file_rows=labelled[rows.file_rows])
         known = agreement.test if isinstance(agreement.test, float) else test[rows.file_rows]
         lost = tuple(lost_owners(table, rows.table, roles, column, settings))
-        test = test_rows(known, rows.labels, rows.table, roles, column, settings)
+        test = test_rows(known, rows.labels, rows.table, roles, column, settings, rows.x)
 
         # Imputation comes after the split, as its values must come from the training rows alone.
         x, columns = impute_missing(rows.x, rows.schema.columns, ~test, settings.path)

@@ -135,7 +135,7 @@ def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Exp
     as_begun = complete(stored.config, imports=False)
     experiment = with_values(
         experiment,
-        data={key: get(as_begun, f"data.{key}") for key in ("measure_targets", "scaling_reading")},
+        data={key: get(as_begun, f"data.{key}") for key in ("measure_targets", "scaling_reading", "split_reading")},
         model={"weights_reading": get(as_begun, "model.weights_reading")},
     )
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})

@@ -49,7 +49,8 @@ def kept_default_warnings(
             is_named = not names_custom_code(model.name)
             is_pretrained[model.name] = is_named or bool(pretrained_models_in(load_custom_module(model)))
         # An earlier reading mostly gives the same samples. The corrections warn of the stored runs that it affects.
-        kept = {key: value for key, value in kept.items() if key not in (*OBJECT_DEFAULTS, *DATA_READER_KEYS)}
+        unreported = (*OBJECT_DEFAULTS, *DATA_READER_KEYS, "data.split_reading")
+        kept = {key: value for key, value in kept.items() if key not in unreported}
         kept |= of_objects if is_pretrained.get(model.name) else {}
         counts.update(_describe(key, value) for key, value in kept.items())
     return [

@@ -8,7 +8,7 @@ from torch import Tensor
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import read_labelled
 from fedgen.errors import SettingError
-from fedgen.federation.data.holding_out import hold_out_local
+from fedgen.federation.data.holding_out import hold_out_local, originals_for
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name, device_of
 from fedgen.plugins.sites.client.masks import add_mask
@@ -38,8 +38,11 @@ class SiteSamples:
         every_row = allow.epsilon is not None
         dataset = read_labelled(offer.reading, file.data, data_folder(file.keys.data_dir), schema, every_row)
         streams = Streams(experiment.split_seed)
-        ((training,), (test,)) = hold_out_local(experiment.data.client_test, [torch.arange(len(dataset.y))], streams)
-        if len(test) and Policy.of(experiment, allow).noisy:
+        share = experiment.data.client_test
+        is_secret = share > 0 and Policy.of(experiment, allow).noisy  # the split must then ignore what the rows hold
+        originals = None if is_secret else originals_for(experiment, dataset)
+        ((training,), (test,)) = hold_out_local(share, [torch.arange(len(dataset.y))], dataset, streams, originals)
+        if is_secret:
             # If the server knew the held-out positions, adding one row would replace many training samples.
             order = _secret_order(states.secret(), len(dataset.y))
             training, test = (order[positions].sort().values for positions in (training, test))
