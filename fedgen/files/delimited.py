@@ -48,8 +48,9 @@ SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[^\S\r\n]*(?=[\r\n]|$)', re.IGNORECA
 LIBSVM_LINES = 200
 """The number of lines by which the format of LIBSVM is recognised."""
 
-LIBSVM_NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
-LIBSVM_ROW = re.compile(rf"{LIBSVM_NUMBER}(?:,{LIBSVM_NUMBER})*(?:\s+qid:\d+)?(?P<pairs>(?:\s+\d+:{LIBSVM_NUMBER})*)")
+LIBSVM_NUMBER = r"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
+LIBSVM_LABEL = re.compile(LIBSVM_NUMBER)
+LIBSVM_PAIR = re.compile(rf"\d{{1,18}}:{LIBSVM_NUMBER}")
 CLOCK_TIME = re.compile(r"([01]?\d|2[0-4]):[0-5]\d")
 DURATION = re.compile(r"\d\d?:[0-5]\d(\.\d+)?")
 
@@ -282,7 +283,7 @@ TOTALS |= {"sum", "sums", "summe", "summen", "gesamt", "gesamtsumme", "somme", "
 TOTALS |= {"durchschnitt", "mittelwert", "moyenne", "media", "count", "anzahl"}
 """The labels of summary rows below a table, in lower case and without a colon."""
 
-NUMERIC = re.compile(r"[-+\u2212]?[0-9.,'\u2019\u00a0 ]*[0-9][0-9.,]*([eE][-+]?[0-9]+)? ?%?")
+NUMERIC = re.compile(r"[-+\u2212]?[0-9.,'\u2019\u00a0 ]*[0-9][.,]*([eE][-+]?[0-9]+)? ?%?")
 
 ROWS_FOR_UNITS = 50
 """The number of rows from which it is inferred whether a column is numeric."""
@@ -496,9 +497,12 @@ def is_libsvm(text: str) -> bool:
     lines = (line[0].partition("#")[0].strip() for line in re.finditer(r"[^\r\n]+", text))
     rows = []
     for line in islice(filter(None, lines), LIBSVM_LINES):
-        if (row := LIBSVM_ROW.fullmatch(line)) is None:
+        labels, *pairs = line.split()
+        if pairs and re.fullmatch(r"qid:\d+", pairs[0]):
+            del pairs[0]
+        if not (all(map(LIBSVM_LABEL.fullmatch, labels.split(","))) and all(map(LIBSVM_PAIR.fullmatch, pairs))):
             return False
-        rows.append(row["pairs"].split())
+        rows.append(pairs)
     indices = {tuple(int(pair.partition(":")[0]) for pair in pairs) for pairs in rows}
     if any(first >= second for each in indices for first, second in pairwise(each)):
         return False

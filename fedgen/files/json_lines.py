@@ -16,7 +16,7 @@ def is_json_lines(path: Path) -> bool:
 
 def with_line_feeds(content: str) -> str:
     """Convert the line ends of a JSON text to LF. Its strings are not affected, as they must escape CR."""
-    return re.sub("\r+\n|\r", "\n", content)
+    return re.sub("(?<!\r)\r++\n|\r", "\n", content)
 
 
 def json_records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:

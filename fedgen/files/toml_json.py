@@ -14,7 +14,7 @@ from fedgen.errors import SettingError
 from fedgen.files.text import read_text
 
 PIECES = re.compile(
-    r'"""(?:.|\n)*?"""|"(?:\\.|[^"\\\n])*"|\'[^\'\n]*\'|#[^\n]*'
+    r'"""(?:.|\n)*?"""|(?<!\\)"(?:\\.|[^"\\\n])*+"|\'[^\'\n]*\'|#[^\n]*'
     r"|(?P<marked>[\u201c\u201d\u201e\u00ab\u00bb][^\u201c\u201d\u201e\u00ab\u00bb\n]*[\u201c\u201d\u201e\u00ab\u00bb]"
     r"|\"[^\"\u201c\u201d\n]*[\u201c\u201d]|[\u2018\u2019\u201a][^\u2018\u2019\u201a\n]*[\u2018\u2019\u201a])"
     r"|(?P<spare>//[^\n]*|,(?=\s*[\]}]))"
@@ -23,8 +23,8 @@ PIECES = re.compile(
 """Matches strings and comments, which are kept, and the typographic characters outside them."""
 
 NUMBER = re.compile(
-    r'"""(?:.|\n)*?"""|"(?:\\.|[^"\\\n])*"|\'[^\'\n]*\'|#[^\n]*'
-    r"|(?<![\w.])(?P<key>[\w-]+\s*=\s*)?(?P<number>[+-]?(?:\.\d+|\d+\.(?![\w.])|\d+\.(?=[eE]))(?:[eE][+-]?\d+)?)"
+    r'"""(?:.|\n)*?"""|(?<!\\)"(?:\\.|[^"\\\n])*+"|\'[^\'\n]*\'|#[^\n]*'
+    r"|(?<![\w.])(?P<key>(?<!-)[\w-]++\s*=\s*)?(?P<number>[+-]?(?:\.\d+|\d+\.(?![\w.])|\d+\.(?=[eE]))(?:[eE][+-]?\d+)?)"
 )
 """Strings and comments, and numbers without a digit before or behind their point, with the key that gets one."""
 
@@ -127,7 +127,7 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> Table:
 def _nesting_depth(text: str) -> int:
     """Return the nesting depth of lists and tables, estimated from the brackets."""
     depth = deepest = 0
-    for bracket in re.findall(r"[\[\]{}]", re.sub(r'"(?:\\.|[^"\\\n])*"', "", text)):
+    for bracket in re.findall(r"[\[\]{}]", re.sub(r'(?<!\\)"(?:\\.|[^"\\\n])*+"', "", text)):
         depth += 1 if bracket in "[{" else -1
         deepest = max(deepest, depth)
     return deepest

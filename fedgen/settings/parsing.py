@@ -83,7 +83,7 @@ def parse_values(text: str) -> tuple[str, list[Any]]:
     (('training.optimizer.lr', [0.01, 0.1]), ('model.hidden', [[64, 32], [128]]))
     """
     path, values = _split_override(text)
-    pieces = re.findall(r"""(?:"[^"]*"|(?<!\w)'[^']*'|\[[^\]]*(?:\[[^\]]*\][^\]]*)*\]|\{[^}]*\}|[^,])+""", values)
+    pieces = re.findall(r"""(?:"[^"]*"|(?<!\w)'[^']*'|\[[^\]]*+\]|\{[^}]*\}|[^,])+""", values)
     return path, [_value_of(path, piece.strip()) for piece in pieces] or [""]
 
 
@@ -105,7 +105,7 @@ def _value_of(path: str, text: str) -> Any:
             raise SettingError(
                 f"--set {path}={text}: TOML has digits on both sides of a point; write {instead}"
             ) from error
-        if re.fullmatch(r"\s*\{.*=.*\}\s*", text):
+        if re.fullmatch(r"\s*\{[^=\n]*=.*\}\s*", text):
             raise SettingError(
                 f"--set {path}={text} is not a valid TOML table; quote strings, and quote the whole argument for the "
                 f"shell: --set '{path}={{name = \"...\"}}'"

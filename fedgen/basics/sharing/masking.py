@@ -19,14 +19,14 @@ FILE_NAME = re.compile(r"\.(csv|json|py|toml|txt|ya?ml)$")
 LONG_WORD = re.compile(r"[A-Za-z\d]{12,}")
 READABLE = re.compile(r"[a-z]{0,20}([A-Z][a-z]{2,})*V?\d{0,3}|[A-Z]+")
 
-QUOTED = r'''"""[\s\S]*?"""|"(?:[^"\\\n]|\\.)*"|'[^'\n]*\''''
+QUOTED = r'''"""[\s\S]*?"""|(?<!\\)"(?:[^"\\\n]|\\.)*+"|'[^'\n]*\''''
 ASSIGNMENT = re.compile(
     rf"""(?<![\w-])([\w-]+)(["']?[ \t]*=[ \t]*|["']:[ \t]*)({QUOTED}|\[(?:(?>{QUOTED})|[\s,])*\]|[^\s,&"'{{}}\[\]]+)"""
 )
 """A name and its text, list of texts or bare value, as in TOML, JSON, `--set` or a URL's query."""
 
 PLACEHOLDER = re.compile(
-    r"^[<\[$%~./]|\{.*\}|\*\*\*|\.\.\.|\.[a-z]{2,4}$|-----$|^[A-Z][A-Z\d]*(_[A-Z\d]+)+$"
+    r"^[<\[$%~./]|\{[^{}\n]*\}|\*\*\*|\.\.\.|\.[a-z]{2,4}$|-----$|^[A-Z][A-Z\d]*(_[A-Z\d]+)+$"
     r"|(?i:xxxx|your|change.?me|replace|example|placeholder|dummy|redacted)"
     r"|(?i:^(\D*[ _-]|my)?(pass(word|wd)?|pwd?|secret|key|token)([ _-]\D*)?$)"
 )

@@ -15,7 +15,7 @@ Record = tuple[str, Mapping[str, Any]]
 
 def records_of_lines(path: Path) -> list[Record]:
     """Return a record for each line of a text file that is not blank."""
-    lines = re.split("\r*\n|\r", read_text(path).content)
+    lines = re.split("(?<!\r)\r*+\n|\r", read_text(path).content)
     return [(f"{path}, line {number}", {"prompt": line}) for number, line in enumerate(lines, 1) if line.strip()]
 
 

@@ -294,7 +294,7 @@ class TextInputReader(InputReader):
     def _texts(self, path: Path, blank_rows: bool) -> tuple[list[str], list[str], list[int]]:
         """Return a file's texts, their labels if it has any, and their line numbers."""
         if require_input(path, self.what, (*IMAGE_SUFFIXES, *ARRAYS)).suffix.lower() in PLAIN:
-            content = re.sub("\r+\n|\r", "\n", read_text(path).content)
+            content = re.sub("(?<!\r)\r++\n|\r", "\n", read_text(path).content)
             numbered_lines = [*enumerate(content.rstrip().split("\n"), 1)]
             if not content.strip():
                 raise SettingError(f"{path} is empty; expected one text per line")

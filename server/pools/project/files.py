@@ -47,7 +47,7 @@ PLACEHOLDERS = {".gitignore", ".gitkeep", ".keep"}
 NO_PROJECT = (RESOLVED, STUDY, "pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """Files that mark the folder of a run, a study, a Python environment or a cache."""
 
-IMPORTED = re.compile(r"""(?:\bfrom +(?=[\w.]+ +import)|^\s*import +|import_module\(["'])(\w+)""", re.MULTILINE)
+IMPORTED = re.compile(r"""(?:\bfrom +(?=[\w.]+ +import)|^[^\S\n]*import +|import_module\(["'])(\w+)""", re.MULTILINE)
 """Finds the top-level names of the modules that a source file imports."""
 
 

@@ -18,7 +18,7 @@ MAX_PATH_CHARACTERS = 1024
 PLACEHOLDER = re.compile(r"\$?\{[^{}]*\}|%[\d.]*[dfgis]|\?(?=[\w?]*\.\w)|\[\w-\w\]")
 WORD = re.compile(r"[\w./~-]+")
 IMPORTS_BY_NAME = re.compile(r"import_module|__import__|spec_from_file_location|run_module")
-IMPORT_STATEMENT = re.compile(r"^\s*(?:from +[\w.]+ +)?import +(?:\([^)]*|[\w., *]+)", re.MULTILINE)
+IMPORT_STATEMENT = re.compile(r"^[^\S\n]*(?:from +[\w.]+ +)?import +(?:\([^)]*|[\w., *]+)", re.MULTILINE)
 
 
 class Mentions:
