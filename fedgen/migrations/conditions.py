@@ -237,6 +237,10 @@ def may_scale_table_or_by_quartiles(tables: Tables) -> bool:
     return (may_scale_table and get(tables, "data.standardise") is not False) or has_threshold(loss_name(tables))
 
 
+def may_scale_shaped_inputs_robustly(tables: Tables) -> bool:
+    return has_threshold(loss_name(tables)) and get(tables, "data.dataset.name") not in WITHOUT_IMAGES
+
+
 def selects_by_size(tables: Tables) -> bool:
     return bool(get(tables, "federation.selection.name") == "by_size")
 

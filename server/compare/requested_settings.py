@@ -42,7 +42,7 @@ def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
     for key in defaults:
         if get(config, key) in ("model", "weights"):
             config = put(config, key, True)
-    config = put(config, "data.scaling_reading", 1)  # which hardly ever makes a difference
+    config = put(config, "data.scaling_reading", 2)  # which hardly ever makes a difference
     config = put(config, "data.split_reading", 1)  # the corrections name the runs for which it does
     # The readings of `model.weights` differ only under written values. Version 0.10 took `compute_loss` for false.
     is_read_alike = len(defaults) == len(SCALING_KEYS) and not get(config, "training.compute_loss")

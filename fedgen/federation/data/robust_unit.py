@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import FAR
-from fedgen.lazy_samples import subset
+from fedgen.lazy_samples import map_chunks, subset
 
 MOST_OUTLIERS = 0.11
 """The share of far values above which they are unlikely to be outliers."""
@@ -21,34 +21,50 @@ MOST_OUTLIERS = 0.11
 MOST_SAMPLES, MOST_FEATURES = 2000, 1024
 """The size of the inputs that are tested for whether they predict a target."""
 
+TOKEN_BUCKETS = 256
+"""The number of counts that describe a sequence of tokens."""
 
-def robust_scaling(x: Tensor, y: Tensor) -> Scaling:
-    """Return the statistics [outputs] of targets y[s, outputs] with the inputs x[s, ...]."""
+
+def robust_scaling(x: Tensor, y: Tensor, tests_any_inputs: bool = True) -> Scaling:
+    """Return the statistics [outputs] of targets y[s, outputs] with the inputs x[s, ...].
+
+    Unless it `tests_any_inputs`, it looks only at rows of floats, as the stored runs of version 0.12 did.
+    """
+    is_tested = tests_any_inputs or (x.dim() == 2 and x.is_floating_point())
     quartiles, median = Scaling.of_quartiles(y), y.median(0).values
     mean, deviation = quartiles.mean.clone(), quartiles.deviation.clone()
     for output, targets in enumerate(y.T):
         distances = (targets - median[output]).abs()
         are_most_equal = np.quantile(targets.numpy(), 0.25) == np.quantile(targets.numpy(), 0.75)
         is_far = distances > (0 if are_most_equal else FAR * deviation[output])
-        if is_far.any() and (are_most_equal or _are_signal(x, targets, is_far)):
+        if is_far.any() and (are_most_equal or _are_signal(x if is_tested else None, targets, is_far)):
             mean[output] = median[output]
             deviation[output] = distances[is_far].median() * is_far.double().mean().sqrt()  # a robust root mean square
     return Scaling(mean, deviation)
 
 
-def _are_signal(x: Tensor, targets: Tensor, is_far: Tensor) -> bool:
+def _are_signal(x: Tensor | None, targets: Tensor, is_far: Tensor) -> bool:
     """Return whether two of three signs hold: many values are far, the inputs tell which, and explain no others."""
     are_many = bool(is_far.double().mean() > MOST_OUTLIERS)
-    if x.dim() != 2 or not x.is_floating_point():
+    if x is None:
         return are_many
     rows = slice(0, None, -(-len(x) // MOST_SAMPLES))
-    x, targets, is_far = subset(x, rows)[:][:, :MOST_FEATURES].double(), targets[rows], is_far[rows]
+    x, targets, is_far = map_chunks(_features_of, subset(x, rows)), targets[rows], is_far[rows]
     are_predicted = _is_predictable(x, is_far.double())
     if are_many == are_predicted:
         return are_many
     from scipy.stats import rankdata  # which takes a second
 
     return not _is_predictable(x[~is_far], torch.from_numpy(rankdata(targets[~is_far])))
+
+
+def _features_of(x: Tensor) -> Tensor:
+    """Return float64[s, d] for inputs x[s, ...] of any shape. Tokens are counted, as their numbers have no order."""
+    rows = x.reshape(len(x), -1)
+    if x.dtype != torch.int64:
+        return rows[:, :MOST_FEATURES].to(torch.float64, copy=True)
+    counts = torch.zeros(len(x), TOKEN_BUCKETS, dtype=torch.float64)
+    return counts.scatter_add(1, rows % TOKEN_BUCKETS, torch.ones_like(rows, dtype=counts.dtype))
 
 
 def _is_predictable(x: Tensor, values: Tensor) -> bool:

@@ -58,7 +58,8 @@ def target_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None
     if not has_threshold(experiment.model.loss_name):
         return Scaling.of(y)
     # A threshold is there for outliers, which must not set the size of the steps either.
-    return robust_scaling(dataset.x, y) if experiment.data.scaling_reading else Scaling.of_quartiles(y)
+    reading = experiment.data.scaling_reading
+    return robust_scaling(dataset.x, y, tests_any_inputs=reading > 1) if reading else Scaling.of_quartiles(y)
 
 
 def declared_target_constants(dataset: Dataset) -> Scaling | None:
