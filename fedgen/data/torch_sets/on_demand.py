@@ -32,6 +32,8 @@ from fedgen.machine.device import without_autocast
 PROBED = 16
 """The number of samples that show how a data set behaves."""
 
+Pairs = list[tuple[Array, Array]]
+
 _READING = RLock()
 """Held while a user's data set is read, which need not be thread-safe."""
 
@@ -41,6 +43,7 @@ class Behaviour:
     """The first sample and target of a data set, and what a few samples reveal about its randomness.
 
     It `is_random` if reading draws random numbers or varies, and `is_repeatable` if equal seeds give equal samples.
+    `tokens_as_read` has the flattened pairs (x, y) under two seeds, if the inputs are tokens.
     """
 
     sample: Array
@@ -48,6 +51,7 @@ class Behaviour:
     is_random: bool
     is_repeatable: bool
     has_random_targets: bool
+    tokens_as_read: tuple[Pairs, Pairs]
 
 
 class DatasetReader(SampleReader):
@@ -96,7 +100,7 @@ class DatasetReader(SampleReader):
         """Read a few samples three times: twice with one seed, and once with another."""
         data, generators = self._open()
         numbers = np.unique(np.linspace(0, len(data) - 1, PROBED).astype(int)).tolist()
-        samples, targets = [], []
+        samples, targets, tokens = [], [], []
         with generators.borrow():
             for seed in (1, 1, 2):
                 generators.seed(seed)
@@ -104,6 +108,7 @@ class DatasetReader(SampleReader):
                 records = [self._record(data, number) for number in numbers]
                 samples.append([fingerprint(x) for x, _, _ in records])
                 targets.append([y.tobytes() if y.dtype.kind != "O" else repr(y) for _, y, _ in records])
+                tokens.append([(x.flatten(), y.flatten()) for x, y, _ in records if x.dtype == np.int64])
             draws = generators.state() != before
         is_repeatable = samples[0] == samples[1]
         are_fixed = targets[0] == targets[1] == targets[2]
@@ -114,6 +119,7 @@ class DatasetReader(SampleReader):
             is_random=draws or not is_repeatable,
             is_repeatable=is_repeatable,
             has_random_targets=not are_fixed,
+            tokens_as_read=(tokens[1], tokens[2]),
         )
 
     def scan_all(self, behaviour: Behaviour, scales_bytes: bool = True) -> Tensor | SampleReader:
