@@ -52,7 +52,7 @@ class Splits:
     """The data sets by role, and notes on how they were recognised.
 
     `test_origin` names the test set for the summary of a run. `is_labelled` bool[s] says which of the user's training
-    and validation samples are left, if those without a label have been removed.
+    and validation samples are left, if those without a label have been removed. `advice` is that of the `Dataset`.
     """
 
     train: Split
@@ -61,6 +61,7 @@ class Splits:
     remarks: tuple[str, ...] = ()
     test_origin: str = "the test set given in Python"
     is_labelled: Array = field(default_factory=lambda: np.ones(0, np.bool_))
+    advice: str = ""
 
     def pool(self, number: int) -> Any:
         """Return one data set of the training samples followed by the validation samples (0), or of the test set."""
@@ -186,8 +187,8 @@ def with_indexed_sets(name: str, splits: Splits) -> Splits:
 def _of_pair(where: str, data: Sequence[Any]) -> Splits:
     if all(map(_is_array, data)) and data[0].shape[1:] != data[1].shape[1:]:
         raise SettingError(
-            f"{where} gives two arrays, and a pair means (train, test); for inputs and targets, return "
-            "torch.utils.data.TensorDataset(x, y)"
+            f"{where} gives two arrays, of {[*data[0].shape]} and {[*data[1].shape]}, and a pair means (train, test); "
+            "for inputs and targets, give a tuple (x, y) with equal first sizes, or TensorDataset(x, y)"
         )
     remark = (
         f"{where} gives a list of two data sets, which are taken as (train, test); for two clients, return "
