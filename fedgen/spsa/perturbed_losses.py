@@ -23,6 +23,7 @@ from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.base.length_groups import with_copy
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
+from fedgen.models.repeated_batches import reading_batches_once
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Array
 from fedgen.spsa.replica import Replica
@@ -140,7 +141,8 @@ class ModuleProbe:
             return torch.full((), nan, device=y.device)
 
         try:
-            numbers_and_loss = replica.measure(step, client, compute_loss)
+            with reading_batches_once():
+                numbers_and_loss = replica.measure(step, client, compute_loss)
         finally:
             self._lower_blocks.forget_batch()
         if errors:
