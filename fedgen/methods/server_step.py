@@ -17,6 +17,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.machine_faults import check_machine
+from fedgen.methods.server_attributes import guarding_attributes
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
@@ -150,8 +151,9 @@ class ServerStep:
         watcher = OverwriteWatcher(module) if self.watches and self.round == 0 and not is_debugging() else None
         with model.guard_frozen("training.server", module), own_global_generators():
             seed_global_generators(self.streams.seed_for("server", 0, self.round))
-            with watcher or nullcontext():
-                returned = _call(function, model.for_custom_code(module), replies, context)
+            given = model.for_custom_code(module)
+            with guarding_attributes(given, model.loss_code, self.round), watcher or nullcontext():
+                returned = _call(function, given, replies, context)
         metrics = scalars_of(returned, "training.server", "train_server_")
         weights = checked_row(model, list_module_tensors(module), "training.server").to(aggregated)
         if not (self.sends_weights or torch.equal(weights, aggregated)):

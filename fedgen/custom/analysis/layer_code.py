@@ -1,0 +1,91 @@
+"""Estimates from bytecode which attributes the methods of a module's layers read and write.
+
+Bytecode does not show to which object an attribute belongs, so only names are compared.
+"""
+
+import dis
+import inspect
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from types import CodeType, FunctionType, MethodType
+
+from torch import nn
+
+from fedgen.custom.analysis.bytecode import walk_code
+
+CHANGING_METHODS = frozenset({"add", "append", "clear", "extend", "insert", "pop", "remove", "setdefault", "update"})
+"""The methods by which a container changes. Those of a tensor end in an underscore."""
+
+
+@dataclass
+class AttributeUse:
+    """The names of the attributes that some code reads, and of those that it assigns or changes in place."""
+
+    read: set[str] = field(default_factory=set)
+    written: set[str] = field(default_factory=set)
+
+    @classmethod
+    def of(cls, module: nn.Module, is_called: Callable[[str], bool], callers: Iterable[object] = ()) -> AttributeUse:
+        """Follow the methods and hooks of all layers, from those whose name `is_called` and from the `callers`."""
+        methods = defaultdict[str, list[object]](list)
+        for base in {base for layer in module.modules() for base in type(layer).__mro__} - {*nn.Module.__mro__}:
+            for name, member in vars(base).items():
+                methods[name].append(member)
+        pending = [*callers]
+        for layer in module.modules():
+            pending += [*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()]
+            for name, value in vars(layer).items():
+                methods[name] += [value] if isinstance(value, FunctionType) else []
+        methods.pop("__init__", None)
+        pending += [member for name in [*filter(is_called, methods)] for member in methods.pop(name)]
+
+        use, seen = cls(), set[FunctionType]()
+        while pending:
+            for function in {*_functions_of(pending.pop())} - seen:
+                seen.add(function)
+                for code in walk_code(function.__code__):
+                    use._add(code)
+                    pending += _helpers_in(function, code)
+                pending += [member for name in use.read & methods.keys() for member in methods.pop(name)]
+        return use
+
+    def _add(self, code: CodeType) -> None:
+        steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+        item_assignments = {_start_of(each) for each in steps if each.opname in ("STORE_SUBSCR", "DELETE_SUBSCR")}
+        may_look_up = not {"getattr", "hasattr"}.isdisjoint(code.co_names)
+        for step, following in zip(steps, steps[1:], strict=False):
+            if step.opname in ("STORE_ATTR", "DELETE_ATTR"):
+                self.written.add(step.argval)
+            elif step.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR"):
+                self.read.add(step.argval)
+                method = following.argval if following.opname == "LOAD_ATTR" else ""
+                is_in_place = method.endswith("_") and not method.endswith("__")
+                if is_in_place or method in CHANGING_METHODS or _start_of(step) in item_assignments:
+                    self.written.add(step.argval)
+            elif may_look_up and step.opname == "LOAD_CONST" and isinstance(step.argval, str):
+                self.read.add(step.argval)
+
+
+def _functions_of(member: object) -> Iterator[FunctionType]:
+    """Yield the function of a method, a property, a partial or a callable object, with and without its decorators."""
+    if isinstance(member, type | nn.Module):
+        return
+    is_wrapper = isinstance(member, property | cached_property | partial | MethodType | staticmethod | classmethod)
+    parts = [getattr(member, name, None) for name in ("fget", "func", "__func__")] if is_wrapper else []
+    for each in (member, *parts, inspect.getattr_static(type(member), "__call__", None)):
+        if isinstance(each, FunctionType):
+            yield each
+            if isinstance(inner := inspect.unwrap(each), FunctionType):
+                yield inner
+
+
+def _helpers_in(function: FunctionType, code: CodeType) -> list[FunctionType]:
+    """Return the functions of the same Python module that some code of a function names."""
+    named = (function.__globals__.get(name) for name in code.co_names)
+    return [each for each in named if isinstance(each, FunctionType) and each.__module__ == function.__module__]
+
+
+def _start_of(step: dis.Instruction) -> object:
+    return step.positions and (step.positions.lineno, step.positions.col_offset)
