@@ -2,7 +2,8 @@
 
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -24,6 +25,9 @@ from fedgen.tracking.result import Result
 
 Dump = Callable[[object], bytes]
 """Pickles an object without its samples."""
+
+COMPARED_AT_ONCE = 1024
+"""The number of custom samples that are read at a time to be compared with a constant."""
 
 
 def state_with_objects(experiment: Experiment, state: dict[str, Any]) -> dict[str, Any]:
@@ -67,7 +71,9 @@ def _dumps_without_samples(run: StoredRun, value: object) -> bytes:
     readers = _named_objects([*_readers(run.config), get(run.config, "data.encoder")])
     data = [each for each in _named_objects(run.setting("data", "dataset")) if not _is_among(each, readers)]
     load_samples = cache(partial(_load_samples, run))
-    remover = SampleRemover(data, _split_sizes(run), get(run.environment, "data.training", 0), load_samples)
+    read_samples = partial(_parts_of_samples, cache(partial(_read_dataset, run)))
+    training_size = get(run.environment, "data.training", 0)
+    remover = SampleRemover(data, _split_sizes(run), training_size, load_samples, read_samples)
     stand_ins = remover.stand_ins(value, prepares_samples=_is_among(value, readers))
     is_model = _is_among(value, _named_objects(run.setting("model", "name")))
     if is_model and not is_module(value) and remover.refers_to_arrays(value):
@@ -86,6 +92,33 @@ def _load_samples(run: StoredRun) -> list[Any]:
     if dataset.kind == "custom" or isinstance(dataset.x, LazySamples):
         return []
     return [each for each in (dataset.x, dataset.y, dataset.test_x, dataset.test_y) if len(each)]
+
+
+def _read_dataset(run: StoredRun) -> Any:
+    from fedgen.federation.data.reading import read_dataset
+
+    return read_dataset(stored_experiment(run.config_text))
+
+
+def _parts_of_samples(read_dataset: Callable[[], Any]) -> Iterator[Any]:
+    """Yield the inputs and targets as tensors [s, ...]. Of custom samples, the tensors of each shape are stacked."""
+    import numpy as np
+    import torch
+    from torch.utils._pytree import tree_leaves
+
+    from fedgen.lazy_samples import LazySamples, chunks
+
+    dataset = read_dataset()
+    if dataset.samples is None:
+        for samples in (dataset.x, dataset.y, dataset.test_x, dataset.test_y):
+            yield from chunks(samples) if isinstance(samples, LazySamples) else [samples]
+        return
+    for numbers in torch.cat([dataset.x, dataset.test_x]).split(COMPARED_AT_ONCE):
+        by_shape = defaultdict[object, list[Any]](list)
+        for leaf in tree_leaves(dataset.samples.read(numbers.tolist(), seed=1)):
+            if isinstance(leaf, torch.Tensor) or (isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biuf"):
+                by_shape[tuple(leaf.shape)].append(torch.asarray(leaf, dtype=torch.float32, device="cpu", copy=True))
+        yield from map(torch.stack, by_shape.values())
 
 
 def _is_among(value: object, others: Iterable[object]) -> bool:

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, chain
 from operator import length_hint
 from typing import Any
 
@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
+from fedgen.custom.analysis.layer_code import AttributeUse
 from fedgen.custom.analysis.raw_data import is_source_of
+from fedgen.custom.analysis.sample_rows import holds_samples
 from fedgen.custom.analysis.value_reads import IsCalled, ValueReads, is_after_building, is_any_method, is_forward
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.left_out_samples import LeftOutSamples
@@ -32,12 +34,14 @@ class SampleRemover:
         split_sizes: The number of samples of each split, and of each union of them.
         training_size: The number of training samples.
         load_samples: Returns the inputs and targets of each split, or nothing if they are not tensors in memory.
+        read_samples: Yields the unscaled inputs and targets [s, ...] of any data set, a part at a time.
     """
 
     data: Collection[object]
     split_sizes: Collection[int]
     training_size: int
     load_samples: Callable[[], Collection[Tensor]]
+    read_samples: Callable[[], Iterable[Tensor]]
 
     @staticmethod
     def refers_to_arrays(root: object) -> bool:
@@ -47,8 +51,9 @@ class SampleRemover:
         """Return {id of a data set or array in `root`: its stand-in}. An encoder or tokenizer `prepares_samples`.
 
         A network keeps the arrays whose values `forward` reads, unless they share memory with samples, or the data
-        function makes the samples from them. Use proves nothing of other code, such as a loss. An array that it reads
-        stays unless it has a row for each sample of a split.
+        function makes the samples from them. Those that its other methods read stay unless they hold rows of samples.
+        Use proves nothing of other code, such as a loss. An array that it reads stays unless it has a row for each
+        sample of a split.
         """
         contents = _contents(root)
         candidates = {key: value for key, value in contents.items() if _is_samples(value)}
@@ -61,12 +66,17 @@ class SampleRemover:
         is_network = isinstance(root, nn.Module | type)
         needed = read if prepares_samples else _read_objects(root, is_forward) if is_network else {}
 
+        is_used = _read_by_methods(root, modules) if is_network else ()
+
         def stays(key: int, value: Any) -> bool:
             if _is_dataset(value) or self._shares_memory(value):
                 return False
             is_short = len(value) < self.training_size and len(value) not in self.split_sizes
             if key in needed:
                 return is_short or key not in self._read_by_data_code or not self._may_be_raw_data(value)
+            if key in is_used:
+                is_raw = not is_short and key in self._read_by_data_code and self._may_be_raw_data(value)
+                return not is_raw and not self._may_hold_samples(value)
             if is_network:  # only a list that may be the names of its classes
                 return is_short and key in lists and key not in read and isinstance(value[0], str)
             return is_short and (key in read or key in lists)
@@ -86,6 +96,15 @@ class SampleRemover:
         with suppress_unless_bug():  # the data function fails, or the array has no numbers
             samples = self.load_samples()
             return not samples or any(is_source_of(array, each) for each in samples)
+        return True
+
+    def _may_hold_samples(self, constant: Any) -> bool:
+        """Return False only if a constant can be compared with the samples, and has none of them."""
+        if not len(constant):
+            return False
+        given = (array for data in self.data for array in _arrays_of_samples(data) if _is_numeric(array))
+        with suppress_unless_bug():  # the data function fails
+            return holds_samples(constant, self.split_sizes, chain(given, self.read_samples()))
         return True
 
     @cached_property
@@ -108,6 +127,18 @@ def _read_objects(root: object, is_called: IsCalled) -> Mapping[int, object]:
     return ValueReads(
         root, is_called, lambda value: _is_dataset(value) or isinstance(value, Tensor | np.ndarray)
     ).objects
+
+
+def _read_by_methods(root: object, modules: Iterable[nn.Module]) -> set[int]:
+    """Return the ids of what the methods of a built network read. An attribute counts only if one of them names it."""
+    names = AttributeUse.of(root, lambda name: True).read if isinstance(root, nn.Module) else set()
+    attributes = [(name, id(value)) for module in modules for name, value in vars(module).items()]
+    unnamed = {key for _, key in attributes} - {key for name, key in attributes if name in names}
+    return _read_objects(root, is_after_building).keys() - unnamed
+
+
+def _is_numeric(array: object) -> bool:
+    return isinstance(array, Tensor) or (isinstance(array, np.ndarray) and array.dtype.kind in "biuf")
 
 
 def _is_dataset(value: object) -> bool:
