@@ -1,7 +1,6 @@
 """Reads how the run or export in `model.weights` has encoded, scaled and split its samples."""
 
 import json
-import tomllib
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -11,6 +10,7 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from fedgen.files.toml_json import load_toml
 from fedgen import registry
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
@@ -174,6 +174,6 @@ def earlier_preparation(weights: str | None) -> Preparation | None:
 def _read(folder: Path, name: str) -> dict[str, Any]:
     """Read a file beside the weights, or return {} if there is none."""
     try:
-        return tomllib.loads(read_utf8(folder / name)) if name.endswith(".toml") else settings_in(str(folder), name)
+        return load_toml(read_utf8(folder / name)) if name.endswith(".toml") else settings_in(str(folder), name)
     except ValueError as error:
         raise SettingError(f"{folder / name} is damaged ({error}); restore it from a copy") from error

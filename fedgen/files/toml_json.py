@@ -28,6 +28,12 @@ NUMBER = re.compile(
 )
 """Strings and comments, and numbers without a digit before or behind their point, with the key that gets one."""
 
+NONE = {"__none__": True}
+"""The table that stands for None, which TOML lacks."""
+
+NONE_IN_LIST = re.compile(r'(?<!\\)"(?:\\.|[^"\\\n])*+"|(?:(?<=\[)|(?<=, ))(None)(?=[,\]])')
+"""Matches strings, and the word None outside them, which versions up to 0.12 wrote into lists."""
+
 MOST_NESTED = 100
 """The maximum nesting depth of lists and tables."""
 
@@ -43,11 +49,33 @@ def read_toml(text: str) -> Table:
     if _nesting_depth(text) > MOST_NESTED:
         raise tomllib.TOMLDecodeError(f"more than {MOST_NESTED} lists and tables are nested")
     try:
-        return tomllib.loads(text)
+        return load_toml(text)
     except tomllib.TOMLDecodeError:
         if (typed := replace_typography(text)) == text:
             raise
-        return tomllib.loads(typed)
+        return load_toml(typed)
+
+
+def load_toml(text: str) -> Table:
+    """Parse TOML as fedgen writes it, with the values None. Raises tomllib.TOMLDecodeError.
+
+    >>> load_toml("rates = [{__none__ = true}, 0.2]"), load_toml('rates = [None, "[None]"]')
+    ({'rates': [None, 0.2]}, {'rates': [None, '[None]']})
+    """
+    try:
+        tables = tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        repaired = NONE_IN_LIST.sub(lambda match: toml_value(NONE) if match[1] else match[0], text)
+        if repaired == text:
+            raise
+        tables = tomllib.loads(repaired)
+    return {key: _with_none(value) for key, value in tables.items()}
+
+
+def _with_none(value: object) -> object:
+    if isinstance(value, dict):
+        return None if value == NONE else {key: _with_none(item) for key, item in value.items()}
+    return [*map(_with_none, value)] if isinstance(value, list) else value
 
 
 def number_in_toml(text: str) -> str:
@@ -154,7 +182,10 @@ def toml_value(value: object, spaced: bool = True) -> str:
     """
     match value:
         case str():  # as JSON does, but for the character DEL
-            return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+            text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+            if unicodedata.is_normalized("NFC", text):
+                return text
+            return "".join(each if each.isascii() else f"\\U{ord(each):08x}" for each in text)  # or reading would join them
         case Mapping():
             pairs = (f"{toml_key(key)} = {toml_value(item, spaced)}" for key, item in value.items() if item is not None)
             return f"{{ {', '.join(pairs)} }}" if spaced else f"{{{', '.join(pairs)}}}"
@@ -162,6 +193,10 @@ def toml_value(value: object, spaced: bool = True) -> str:
             return f"[{', '.join(toml_value(item, spaced) for item in value)}]"
         case bool():
             return str(value).lower()
+        case int():  # a subclass, such as an enumeration, has another `repr`
+            return repr(int(value))
+        case float():
+            return repr(float(value))
     return repr(value)
 
 

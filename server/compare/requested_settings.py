@@ -5,8 +5,8 @@ number for f, the bound on the attackers.
 """
 
 import re
-import tomllib
 
+from fedgen.files.toml_json import load_toml
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import read_utf8
@@ -52,7 +52,7 @@ def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
 def read_written(run: StoredRun) -> Table:
     """Return the experiment as it was written, or {} if it is missing or damaged."""
     try:
-        return tomllib.loads(read_utf8(run.folder / EXPERIMENT))
+        return load_toml(read_utf8(run.folder / EXPERIMENT))
     except OSError, ValueError:
         return {}
 

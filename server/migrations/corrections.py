@@ -4,11 +4,11 @@ A run records the names of all corrections when it begins. It therefore began wi
 """
 
 import re
-import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedgen.files.toml_json import load_toml
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
@@ -83,7 +83,7 @@ def _correction_of(switch: RetiredSwitch) -> Correction:
     """Return the correction for a run that began before a retired switch, or that asked for the earlier behaviour."""
 
     def affects(run: StoredRun) -> bool:
-        in_use = {*retired_in_use(tomllib.loads(run.config_text)), *run.environment.get(RETIRED_IN_USE, ())}
+        in_use = {*retired_in_use(load_toml(run.config_text)), *run.environment.get(RETIRED_IN_USE, ())}
         has_earlier = run.version < switch.since or switch.path in in_use
         return has_earlier and bool(switch.tables_in(run.config)) and switch.where(run.config)
 

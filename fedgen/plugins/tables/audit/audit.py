@@ -1,6 +1,5 @@
 """`fedgen.audit` and its command: run privacy attacks on a release, and write the page and the JSON file."""
 
-import tomllib
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -11,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from fedgen.files.toml_json import load_toml
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
@@ -135,7 +135,7 @@ def _remedy(folder: Path, experiment: Experiment, audited: Audit) -> str:
     if "epsilon" in experiment.training.method.params:
         return f"{advice} training.method.epsilon = 1."
     # The run has resolved these two settings, and with noise their defaults are others.
-    written = tomllib.loads(read_utf8(folder / EXPERIMENT)) if is_file(folder / EXPERIMENT) else {}
+    written = load_toml(read_utf8(folder / EXPERIMENT)) if is_file(folder / EXPERIMENT) else {}
     weights, engine = get(written, "aggregation.weights"), get(written, "training.engine", "auto")
     experiment = with_values(experiment, aggregation={"weights": weights}, training={"engine": engine})
     for unit in dict.fromkeys([experiment.privacy.unit, "sample", "participant"]):
