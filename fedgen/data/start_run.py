@@ -10,7 +10,6 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from fedgen.files.toml_json import load_toml
 from fedgen import registry
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
@@ -22,6 +21,7 @@ from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.files.shared.outages import is_file, read_utf8
 from fedgen.files.tensor_reading import read_tensor_file
+from fedgen.files.toml_json import load_toml
 
 METADATA = "scaling"
 """The key of a `WeightsScaling` in the metadata of a safetensors file."""

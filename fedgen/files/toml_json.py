@@ -185,7 +185,9 @@ def toml_value(value: object, spaced: bool = True) -> str:
             text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
             if unicodedata.is_normalized("NFC", text):
                 return text
-            return "".join(each if each.isascii() else f"\\U{ord(each):08x}" for each in text)  # or reading would join them
+            return "".join(
+                each if each.isascii() else f"\\U{ord(each):08x}" for each in text
+            )  # or reading would join them
         case Mapping():
             pairs = (f"{toml_key(key)} = {toml_value(item, spaced)}" for key, item in value.items() if item is not None)
             return f"{{ {', '.join(pairs)} }}" if spaced else f"{{{', '.join(pairs)}}}"

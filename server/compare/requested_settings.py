@@ -6,10 +6,10 @@ number for f, the bound on the attackers.
 
 import re
 
-from fedgen.files.toml_json import load_toml
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import read_utf8
+from fedgen.files.toml_json import load_toml
 from fedgen.server.store.file_names import EXPERIMENT
 from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
 from fedgen.settings.choice import name_of

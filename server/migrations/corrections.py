@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedgen.files.toml_json import load_toml
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
@@ -17,6 +16,7 @@ from fedgen.files.folders import data_folder, expand_pattern, locate
 from fedgen.files.keys import get
 from fedgen.files.split_names import NamedSplits
 from fedgen.files.table import are_numbers
+from fedgen.files.toml_json import load_toml
 from fedgen.migrations.conditions import (
     lists_edges,
     lists_sorted_samples,

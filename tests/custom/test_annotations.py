@@ -2,6 +2,7 @@
 
 import inspect
 import sys
+from functools import partial, wraps
 from types import ModuleType
 
 import forked
@@ -9,6 +10,7 @@ import pytest
 
 import fedgen
 from fedgen import SettingError, export, run
+from fedgen.basics.annotations import annotations_as_text, own_annotations, signature_of
 
 FUTURE = "from __future__ import annotations\n"
 
@@ -216,3 +218,29 @@ def test_other_tools_can_evaluate_the_public_signatures():
     assert fedgen.Result.model in functions
     for function in functions:
         inspect.signature(function)
+
+
+def test_a_quoted_name_in_a_union_leaves_the_other_annotations():
+    def function(rate: float, a: "Tensor" | None = None, b: None | "Tensor" = None, c: "A" | "B" | int = 0): ...  # noqa: F821, RUF036, UP037
+
+    class Built:
+        size: "Size" | None  # noqa: F821, UP037
+
+        def __init__(self, rate: float, a: "Tensor" | None = None): ...  # noqa: F821, UP037
+
+        def __call__(self, rate: float, a: list["Tensor" | None] = ()): ...  # noqa: F821, UP037
+
+    code = function.__annotate__.__code__
+    for each in (
+        function,
+        partial(function, a=None),
+        wraps(function)(lambda: None),
+        Built,
+        Built(1),
+        Built(1).__call__,
+    ):
+        assert signature_of(each).parameters["rate"].annotation is float
+    assert [*own_annotations(Built)] == ["size"]
+    with annotations_as_text(function):
+        assert function.__annotations__["rate"] == "float"
+    assert function.__annotate__.__code__ is code

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import pairwise
 from types import CodeType, FunctionType, MethodType
 
 from torch import nn
@@ -55,7 +56,7 @@ class AttributeUse:
         steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
         item_assignments = {_start_of(each) for each in steps if each.opname in ("STORE_SUBSCR", "DELETE_SUBSCR")}
         may_look_up = not {"getattr", "hasattr"}.isdisjoint(code.co_names)
-        for step, following in zip(steps, steps[1:], strict=False):
+        for step, following in pairwise(steps):
             if step.opname in ("STORE_ATTR", "DELETE_ATTR"):
                 self.written.add(step.argval)
             elif step.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR"):

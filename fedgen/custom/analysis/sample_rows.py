@@ -36,28 +36,28 @@ def holds_samples(constant: Any, split_sizes: Collection[int], sources: Iterable
         words = np.mean([len(str(each).split()) for each in constant])
         return bool(words > WORDS_OF_NAMES) or (len(constant) in split_sizes and len({*constant}) < len(constant))
     try:
-        values = as_numbers(constant)
+        values = _as_numbers(constant)
     except TypeError, ValueError, RuntimeError:  # a list of records, of pairs (x, y) or of texts' tokens
         return True
     is_per_sample = len(values) in split_sizes
     if is_per_sample and values.size > len(values):
         return True
-    for source in sources:
-        width = int(np.prod(source.shape[1:]))
-        if width == 1 and values.size == len(values):
-            if _has_values(as_numbers(source).ravel(), values.ravel(), is_per_sample):
-                return True
-        elif width > 1 and width in (np.prod(values.shape[axis:]) for axis in range(values.ndim)):
-            if _has_rows(as_numbers(source).reshape(-1, width), values.reshape(-1, width)):
-                return True
-    return False
+    return any(_has_part_of(source, values, is_per_sample) for source in sources)
 
 
-def as_numbers(array: Any) -> Array:
+def _has_part_of(source: Tensor | Array, values: Array, is_per_sample: bool) -> bool:
+    width = int(np.prod(source.shape[1:]))
+    if width == 1:
+        return values.size == len(values) and _has_values(_as_numbers(source).ravel(), values.ravel(), is_per_sample)
+    fits = width > 0 and width in (np.prod(values.shape[axis:]) for axis in range(values.ndim))
+    return fits and _has_rows(_as_numbers(source).reshape(-1, width), values.reshape(-1, width))
+
+
+def _as_numbers(array: Any) -> Array:
     """Convert an array, a tensor or a list of them to float32."""
     if isinstance(array, Tensor):
         return array.detach().cpu().to_dense().float().numpy()
-    return np.asarray([*map(as_numbers, array)] if isinstance(array[0], Tensor) else array, np.float32)
+    return np.asarray([*map(_as_numbers, array)] if isinstance(array[0], Tensor) else array, np.float32)
 
 
 def _has_values(source: Array, values: Array, is_per_sample: bool) -> bool:

@@ -17,8 +17,8 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import DataFile, FileSplit
-from fedgen.data.embedded.embeddings import pin_revision
 from fedgen.data.copies import find_originals, number_values
+from fedgen.data.embedded.embeddings import pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.chat_format import ChatFormat, TokenisedConversation
 from fedgen.data.language.conversations import Columns, Conversation

@@ -16,8 +16,8 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import FileSplit
-from fedgen.data.embedded.embeddings import build_component, pin_revision
 from fedgen.data.copies import find_originals, number_samples
+from fedgen.data.embedded.embeddings import build_component, pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import SampleFacts, TextSource

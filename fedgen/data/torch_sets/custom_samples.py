@@ -253,7 +253,9 @@ def _input_of(sample: Any) -> object:
     """Leave out the target of a record, or of a pair whose second part is a number. Other parts may all be inputs."""
     if isinstance(sample, Mapping):
         return {key: value for key, value in sample.items() if key not in (*TARGETS, "client")} or sample
-    has_label = is_pair(sample) and (isinstance(sample[1], int | float) or getattr(sample[1], "shape", None) in ((), (1,)))
+    has_label = is_pair(sample) and (
+        isinstance(sample[1], int | float) or getattr(sample[1], "shape", None) in ((), (1,))
+    )
     return sample[0] if has_label else sample
 
 

@@ -81,7 +81,9 @@ class Splits:
         """Return bool[s], the samples of pool 0, with labels[s], that become the test set. Owners keep a sample."""
         count = len(labels) - self.validation.size
         groups = [] if owners is None else [owners]
-        is_test = draw_test_mask(TEST_SHARE, labels[:count], name, groups, None if originals is None else originals[:count])
+        is_test = draw_test_mask(
+            TEST_SHARE, labels[:count], name, groups, None if originals is None else originals[:count]
+        )
         return np.pad(is_test, (0, self.validation.size))
 
 

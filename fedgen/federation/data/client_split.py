@@ -172,7 +172,9 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
-    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners=client_names, originals=originals)
+    split = ClientSplit(
+        shards, tests, training, held_out, counts, class_counts, owners=client_names, originals=originals
+    )
 
     # If the test set says to which client each sample belongs, it supplies the local test sets.
     test_owners = _find_test_owners(experiment, dataset)

@@ -98,7 +98,7 @@ def test_rows(
     roles: Roles,
     column: str,
     settings: TableSettings,
-    x: Array | None = None,
+    x: Array | None,
 ) -> NDArray[np.bool_]:
     """Return the test mask bool[s], which is `known` or is drawn as that fraction, keeping all owners in training.
 

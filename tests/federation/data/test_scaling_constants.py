@@ -212,3 +212,22 @@ def test_a_stored_run_keeps_its_constants(case, tmp_path):
     saved, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("run", "whole"))
     torch.testing.assert_close(saved, expected, rtol=0, atol=0)
     assert any("now corrected" in warning for warning in resumed.warnings) == (case != "crowd")
+
+
+@pytest.mark.parametrize("shape", [(1, 4, 4), (8, 2), (16, 1)])
+def test_the_shape_of_the_inputs_does_not_change_the_unit_of_the_targets(shape):
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(400, 16, generator=generator)
+    y = x[:, :4].sum(1, keepdim=True).double()
+    y[:60] = 1000 * torch.randn(60, 1, generator=generator)
+    unit = robust_scaling(x.view(-1, *shape), y).deviation
+    assert unit == robust_scaling(x, y).deviation < 3
+    assert robust_scaling(x.view(-1, *shape), y, tests_any_inputs=False).deviation > 100  # as in stored runs
+
+
+def test_outliers_do_not_set_the_unit_of_the_targets_of_tokens():
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randint(20, (400, 10), generator=generator)
+    y = (x < 7).sum(1, keepdim=True) + 0.1 * torch.randn(400, 1, generator=generator).double()
+    y[:60] = 1000 * torch.randn(60, 1, generator=generator)
+    assert robust_scaling(x, y).deviation < 3

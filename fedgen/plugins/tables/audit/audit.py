@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from fedgen.files.toml_json import load_toml
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
 from fedgen.files.shared.outages import is_file, read_utf8, unavailable_as_setting_error
+from fedgen.files.toml_json import load_toml
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.parameters import Array

@@ -45,7 +45,9 @@ PARTS_OF_TOTALS = (
 )
 """Substrings of everything that `OF_GROUP` matches, as a fast filter for long texts."""
 
-GROUP_TOTAL = re.compile(rf"(?:{OF_GROUP})(?: of| von| für| de)?:? ++(.+)|(.+?):?(?<! ) ++(?:{OF_GROUP}):?", re.IGNORECASE)
+GROUP_TOTAL = re.compile(
+    rf"(?:{OF_GROUP})(?: of| von| für| de)?:? ++(.+)|(.+?):?(?<! ) ++(?:{OF_GROUP}):?", re.IGNORECASE
+)
 
 MAX_TOTALS = 0.2
 """The largest fraction of rows that a word alone can mark as totals. Above it, the word is a category."""
