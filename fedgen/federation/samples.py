@@ -182,9 +182,9 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         settings["label"] = data.label
     if names_custom_code(data.dataset.name):
         settings["target_types"] = str(target_types_of_measures(experiment))  # they decide on ambiguous targets
-    key = json.dumps(settings)
+    key = json.dumps(settings, default=repr)
     key_without_module = key if input_trial is None else key + input_trial.cache_key
     model = experiment.model
     of_model = [model.name, model.params, model.weights, repr(model.loss), model.ignored_target]
-    key_with_module = key_without_module + json.dumps(of_model)
+    key_with_module = key_without_module + json.dumps(of_model, default=repr)
     return key_without_module, key_with_module

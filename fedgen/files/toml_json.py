@@ -165,6 +165,24 @@ WIDTH = 120
 """The line width at which values are wrapped."""
 
 
+def storable_tables(tables: Mapping[str, object]) -> Table:
+    """Replace None by the table that stands for it. Raises SettingError for what would not be read as it is."""
+    return {name: _storable(value, name) for name, value in tables.items()}
+
+
+def _storable(value: Any, key: str) -> Any:
+    if isinstance(value, Mapping) and all(isinstance(name, str) for name in value) and value != NONE:
+        return {name: _storable(item, f"{key}.{name}") for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_storable(item, key) for item in value]
+    if isinstance(value, str | int | float | None):
+        return NONE if value is None else value
+    raise SettingError(
+        f"{key} = {value!r:.80} cannot be stored in a run folder, which takes numbers, texts, None, and lists and "
+        "tables of these with texts as keys; bind the value with functools.partial"
+    )
+
+
 def toml_key(name: str) -> str:
     """Format a key, quoting it if needed.
 

@@ -1,6 +1,7 @@
 """Fails a round in which `training.server` changes something of the model that no client would receive."""
 
-from collections.abc import Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from numbers import Number
@@ -41,12 +42,16 @@ def guarding_attributes(module: nn.Module, loss_code: object, round: int) -> Ite
         return
     # What a forward pass writes itself, such as a cache, changes whenever the server calls the model.
     use = AttributeUse.of(module, lambda name: name in ("forward", "__call__"), [loss_code])
-    of_modes = AttributeUse.of(module, lambda name: name in ("train", "eval", "_apply"))
+    use.written |= AttributeUse.of(module, lambda name: name in ("train", "eval", "_apply")).written
     for layer, *names in changed:
-        is_used = use.read.issuperset(names) and (use.written | of_modes.written).isdisjoint(names)
-        if is_used and (names or (layer,) in before):
+        if (layer,) in before and _is_used(names, use, is_new=(layer, *names) not in before):
             path = ".".join(filter(None, ("model", layer, *names)))
             raise _error(round, f"changes `{path}`", "set it")
+
+
+def _is_used(names: Sequence[str], use: AttributeUse, is_new: bool) -> bool:
+    """Return whether the layers read an attribute, but never write it. They have run without one that `is_new`."""
+    return use.read.issuperset(names) and use.written.isdisjoint(names) and (not is_new or names[-1] in use.looked_up)
 
 
 def _error(round: int, change: str, action: str) -> FedgenError:
@@ -64,7 +69,10 @@ def _attributes(module: nn.Module) -> Iterator[tuple[AttributePath, object]]:
         own = {name: value for name, value in vars(layer).items() if name not in OF_EVERY_MODULE}
         if layer._forward_pre_hooks:  # which compute tensors, as under weight_norm
             own = {name: value for name, value in own.items() if not isinstance(value, Tensor)}
-        constants = {name: value for name, value in vars(type(layer)).items() if isinstance(value, Number | str)}
+        of_classes = ChainMap(*(dict(vars(base)) for base in type(layer).__mro__ if base not in nn.Module.__mro__))
+        constants = {
+            name: value for name, value in of_classes.items() if isinstance(value, Number | str | tuple | None)
+        }
         yield from _members((path,), constants | own, DEEPEST)
 
 

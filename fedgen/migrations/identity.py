@@ -4,6 +4,7 @@ from collections.abc import Collection
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import drop
+from fedgen.files.toml_json import storable_tables
 from fedgen.migrations import frozen_hash
 from fedgen.migrations.apply_history import (
     FROZEN_VERSIONS,
@@ -17,8 +18,12 @@ from fedgen.settings.text_encoding import without_encoding
 
 
 def identity_of(tables: Tables) -> str:
-    """Return `Experiment.identity` for the dump of an experiment."""
-    return frozen_hash.digest(decisive_settings(tables))
+    """Return `Experiment.identity` for the dump of an experiment. Raises SettingError for a value without a hash."""
+    try:
+        return frozen_hash.digest(decisive_settings(tables))
+    except TypeError:
+        storable_tables(tables)  # which names the value
+        raise
 
 
 def decisive_settings(tables: Tables) -> Table:

@@ -9,8 +9,8 @@ from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.objects import is_reference
 from fedgen.errors import SettingError
+from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import PART_OF, PARTS_OF, component_kind
-from fedgen.settings.sections import SECTIONS
 from fedgen.settings.stored_parts import read_parts
 
 
@@ -21,8 +21,8 @@ def without_default_none(tables: Table) -> Table:
     {'model': {'name': 'object:net-0123456789ab', 'momentum': None}}
     """
     tables = deepcopy(tables)
-    for name, section in SECTIONS.items():
-        _drop_none(tables.get(name, {}), section.model_fields)
+    for name, section in Experiment.model_fields.items():
+        _drop_none(tables.get(name, {}), _fields_of(section))
     for kind, table in components_in(tables):
         if None in table.values() and not is_reference(table["name"]):  # an object's None is never filled in
             _drop_none(table, parameters_of(kind, table["name"]))
@@ -34,7 +34,13 @@ def _drop_none(table: Table, fields: Mapping[str, Any]) -> None:
         if key in table and table[key] is None and field.default is None:
             del table[key]
         elif isinstance(table.get(key), dict) and not component_kind(field):  # such as data.synthetic
-            _drop_none(table[key], getattr(field.annotation, "model_fields", {}))
+            _drop_none(table[key], _fields_of(field))
+
+
+def _fields_of(field: Any) -> Mapping[str, Any]:
+    """Return the fields of the section that a field holds, if it holds one."""
+    fields: Mapping[str, Any] = getattr(field.annotation, "model_fields", {})
+    return fields
 
 
 def parameters_of(kind: str, name: str) -> Mapping[str, Any]:
@@ -46,8 +52,8 @@ def parameters_of(kind: str, name: str) -> Mapping[str, Any]:
 
 def components_in(tables: Table) -> Iterator[tuple[str, Table]]:
     """Yield the kind and the table of each component, also of those within others."""
-    for name, section in SECTIONS.items():
-        for key, field in section.model_fields.items():
+    for name, section in Experiment.model_fields.items():
+        for key, field in _fields_of(section).items():
             if kind := component_kind(field):
                 yield from _within(kind, tables.get(name, {}).get(key))
     yield from _within("model", tables.get("model"))

@@ -1,12 +1,13 @@
 """A long line that almost matches a pattern is read in linear time."""
 
+from datetime import date
 from time import process_time
 
 import pytest
 
 from fedgen.basics.sharing import masking
 from fedgen.files import delimited, edge_lists, toml_json
-from fedgen.plugins.tables.dates import _split_time
+from fedgen.plugins.tables.dates import Shorthand, _split_time
 from fedgen.plugins.tables.inference.totals import GROUP_TOTAL
 from fedgen.server.pools.project.files import IMPORTED
 from fedgen.server.pools.project.mentions import IMPORT_STATEMENT
@@ -25,11 +26,11 @@ LENGTH = 40_000
         (toml_json.replace_typography, '\\"'),
         (toml_json.NUMBER.findall, "-"),
         (toml_json._nesting_depth, '\\"'),
-        (lambda cell: _split_time(f"{cell} 1:00", None), ","),
+        (lambda cell: _split_time(f"{cell} 1:00", Shorthand(date.max, date.max, True)), ","),
         (GROUP_TOTAL.fullmatch, " "),
         (masking.PLACEHOLDER.search, "{"),
         (IMPORTED.findall, "\n"),
-        (IMPORT_STATEMENT.findall, "\n"),
+        (IMPORT_STATEMENT.findall, " \n"),
     ],
 )
 def test_a_long_line_that_ends_in_a_word_is_read_at_once(read, unit):

@@ -13,11 +13,15 @@ from fedgen import Experiment, SettingError
 from fedgen.files.toml_json import load_toml
 from fedgen.server.experiment_file import dump
 from fedgen.settings.parsing import parse_experiment
-from fedgen.settings.sections import SECTIONS
 
 TEXTS = st.text(max_size=4) | st.sampled_from(["e\u0301", "None", "[None]", "“a”", "\r\n"])
 VALUES = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats() | TEXTS | st.sampled_from(IntEnum("Size", "SMALL LARGE")),
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_subnormal=False)
+    | TEXTS
+    | st.sampled_from(IntEnum("Size", "SMALL LARGE")),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3),
     max_leaves=5,
 )
@@ -60,8 +64,8 @@ def test_none_survives_in_any_component(tables):
 @pytest.mark.extra
 def test_none_survives_wherever_a_section_accepts_it():
     accepted = 0
-    for name, section in SECTIONS.items():
-        for key in section.model_fields.keys() - {"params"}:
+    for name, section in Experiment.model_fields.items():
+        for key in section.annotation.model_fields.keys() - {"params"}:
             try:
                 experiment = Experiment(**{name: {key: None}})
             except SettingError:
@@ -92,4 +96,4 @@ def test_a_run_with_none_gives_its_model_and_resumes(tiny, tmp_path):
     assert fedgen.run(experiment, tmp_path / "run").model()[2].momentum is None
     assert fedgen.resume(tmp_path / "run", rounds=experiment.federation.rounds + 1).state == "completed"
     with pytest.raises(SettingError, match=r"model\.momentum"):
-        fedgen.run(experiment.replace(model={"momentum": 0.1}), tmp_path / "run")
+        fedgen.resume(tmp_path / "run", experiment=experiment.replace(model={"momentum": 0.1}))

@@ -67,10 +67,11 @@ def test_a_change_that_no_client_receives_is_named(name, change):
         lambda model: model(torch.randn(4, 64)).sum().backward(),
         lambda model: model.load_state_dict(Net().state_dict()),
         lambda model: model.double().float(),
-        lambda model: vars(model).update(server_rounds=1, best=0.5, temperature=1, prior=torch.zeros(10)),
+        lambda model: vars(model).update(server_rounds=1, flatten=0.5, temperature=1, prior=torch.zeros(10)),
         lambda model: setattr(model.config, "note", "mine"),
         lambda model: setattr(model, "criterion", nn.MSELoss()),
     ],
+    ids=["mode", "pass", "weights", "dtype", "own attributes", "own setting", "own layer"],
 )
 def test_modes_passes_weights_and_the_servers_own_attributes_may_change(change):
     model = Net()

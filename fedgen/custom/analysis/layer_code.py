@@ -22,10 +22,14 @@ CHANGING_METHODS = frozenset({"add", "append", "clear", "extend", "insert", "pop
 
 @dataclass
 class AttributeUse:
-    """The names of the attributes that some code reads, and of those that it assigns or changes in place."""
+    """The names of the attributes that some code reads, and of those that it assigns or changes in place.
+
+    `looked_up` are those that it may read with `getattr`, and that need not exist.
+    """
 
     read: set[str] = field(default_factory=set)
     written: set[str] = field(default_factory=set)
+    looked_up: set[str] = field(default_factory=set)
 
     @classmethod
     def of(cls, module: nn.Module, is_called: Callable[[str], bool], callers: Iterable[object] = ()) -> AttributeUse:
@@ -67,6 +71,7 @@ class AttributeUse:
                     self.written.add(step.argval)
             elif may_look_up and step.opname == "LOAD_CONST" and isinstance(step.argval, str):
                 self.read.add(step.argval)
+                self.looked_up.add(step.argval)
 
 
 def _functions_of(member: object) -> Iterator[FunctionType]:

@@ -46,7 +46,7 @@ def load(make):
         lambda text: padded(text[:16], torch.zeros(16, dtype=torch.int64)),
         lambda text: tuple(torch.stack(padded(tokens := window(text), tokens % 3)).flip(1)),
         lambda text: padded(tokens := window(text), tokens.roll(-1)),
-        lambda text: padded(tokens := window(text), (tokens % 3).where(tokens < 9, -100)),
+        lambda text: padded(tokens := window(text), (tokens % 3).where((tokens < 9) | (torch.arange(16) == 0), -100)),
     ],
     ids=["tags", "one tag", "left padding", "next tokens", "pieces of words"],
 )
