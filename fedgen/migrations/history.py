@@ -197,7 +197,7 @@ HISTORY: tuple[SettingChange, ...] = (
     Historical("0.12", "data.scaling_reading", before=0, where=conditions.may_scale_table_or_by_quartiles),
     # 0.13
     Historical("0.13", "data.split_reading", before=0, where=conditions.has_unpublished_data),
-    DefaultChanged("0.13", "data.scaling_reading", before=1, where=conditions.may_scale_shaped_inputs_robustly),
+    Historical("0.13", "data.outlier_reading", before=0, where=conditions.may_scale_shaped_inputs_robustly),
 )
 """All changes, oldest first."""
 

@@ -42,8 +42,8 @@ def with_default_scaling_as_true(config: Table, run: StoredRun) -> Table:
     for key in defaults:
         if get(config, key) in ("model", "weights"):
             config = put(config, key, True)
-    config = put(config, "data.scaling_reading", 2)  # which hardly ever makes a difference
-    config = put(config, "data.split_reading", 1)  # the corrections name the runs for which it does
+    for key in ("data.outlier_reading", "data.scaling_reading", "data.split_reading"):  # which few data notice
+        config = put(config, key, 1)
     # The readings of `model.weights` differ only under written values. Version 0.10 took `compute_loss` for false.
     is_read_alike = len(defaults) == len(SCALING_KEYS) and not get(config, "training.compute_loss")
     return put(config, "model.weights_reading", 1) if is_read_alike else config

@@ -58,8 +58,9 @@ def target_constants(experiment: Experiment, dataset: Dataset) -> Scaling | None
     if not has_threshold(experiment.model.loss_name):
         return Scaling.of(y)
     # A threshold is there for outliers, which must not set the size of the steps either.
-    reading = experiment.data.scaling_reading
-    return robust_scaling(dataset.x, y, tests_any_inputs=reading > 1) if reading else Scaling.of_quartiles(y)
+    if not experiment.data.scaling_reading:
+        return Scaling.of_quartiles(y)
+    return robust_scaling(dataset.x, y, tests_any_inputs=experiment.data.outlier_reading > 0)
 
 
 def declared_target_constants(dataset: Dataset) -> Scaling | None:

@@ -133,9 +133,10 @@ def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Exp
     """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
     experiment = stored_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
     as_begun = complete(stored.config, imports=False)
+    kept_keys = ("measure_targets", "outlier_reading", "scaling_reading", "split_reading")
     experiment = with_values(
         experiment,
-        data={key: get(as_begun, f"data.{key}") for key in ("measure_targets", "scaling_reading", "split_reading")},
+        data={key: get(as_begun, f"data.{key}") for key in kept_keys},
         model={"weights_reading": get(as_begun, "model.weights_reading")},
     )
     experiment = with_values(at_paths_of(experiment, planned), runtime={"data_dir": planned.runtime.data_dir})
