@@ -15,10 +15,10 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import has_owner_array, note_unused_arrays, read_user_arrays
 from fedgen.data.client_files import KEY, TEST, ClientPaths, Name, client_paths, common_name
-from fedgen.data.copies import find_originals, number_images
 from fedgen.data.dataset import Source
 from fedgen.data.file_warnings import quote_files, warn_of_held_out_names
-from fedgen.data.holdout import Share, draw_test_mask, places_of, with_test_part
+from fedgen.data.splitting.copies import find_originals, number_images
+from fedgen.data.splitting.holdout import Share, draw_test_mask, places_of, with_test_part
 from fedgen.data.targets import (
     checked_class_indices,
     labels_as_read,

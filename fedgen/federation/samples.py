@@ -20,8 +20,8 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.copies import originals_in
 from fedgen.data.embedded.encoder_device import cache_label
+from fedgen.data.splitting.copies import originals_in
 from fedgen.federation.data.inherited_split import (
     keeps_copies_together,
     runs_that_split_singly,

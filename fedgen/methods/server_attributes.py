@@ -14,10 +14,11 @@ from torch import Tensor, nn
 
 from fedgen.custom.analysis.layer_code import AttributeUse
 from fedgen.errors import FedgenError
-from fedgen.files.keys import ABSENT
 
 OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 """The attributes in which torch keeps the mode, the tensors, the layers and the hooks."""
+
+ABSENT = object()
 
 DEEPEST = 3
 """The number of nested containers and objects of settings that are compared."""

@@ -35,9 +35,6 @@ DATA_SUFFIXES = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".parquet")
 SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
 """Data sets whose reader sorts the samples."""
 
-PUBLISHED = (*SORTED_ON_LOADING, "banking77", "digits", "office_caltech10")
-"""The built-in data sets."""
-
 
 def _is_custom(tables: Tables, component: str) -> bool:
     return ":" in get(tables, f"{component}.name", "")
@@ -125,12 +122,6 @@ def chooses_categories_or_may_read_parquet(tables: Tables) -> bool:
 def trains_on_own_texts(tables: Tables) -> bool:
     """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
     return not is_part_of_banking77(dataset_before_encoding(tables).get("train", "banking77/train.csv"))
-
-
-def has_unpublished_data(tables: Tables) -> bool:
-    """Return whether the samples are not those of a built-in data set, whose splits never change."""
-    name = dataset_before_encoding(tables).get("name", "digits")
-    return trains_on_own_texts(tables) if name in ("corpus", "text", "tokenised") else name not in PUBLISHED
 
 
 def trains_on_other_conversations(tables: Tables) -> bool:

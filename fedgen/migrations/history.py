@@ -196,7 +196,7 @@ HISTORY: tuple[SettingChange, ...] = (
     Since("0.12", "data.measure_targets", before=False, where=predicates.may_scale_declared_targets),
     Historical("0.12", "data.scaling_reading", before=0, where=conditions.may_scale_table_or_by_quartiles),
     # 0.13
-    Historical("0.13", "data.split_reading", before=0, where=conditions.has_unpublished_data),
+    Historical("0.13", "data.split_reading", before=0, where=predicates.has_unpublished_data),
     Historical("0.13", "data.outlier_reading", before=0, where=conditions.may_scale_shaped_inputs_robustly),
 )
 """All changes, oldest first."""

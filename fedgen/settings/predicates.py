@@ -11,6 +11,9 @@ from fedgen.settings.stored_parts import read_parts
 
 Tables = Mapping[str, Any]
 
+PUBLISHED = ("adult", "banking77", "cifar10", "digits", "fashion_mnist", "mnist", "office_caltech10", "usps")
+"""The built-in data sets."""
+
 BANKING77_TEST = "banking77/test.csv"
 """The test file that belongs to the default `train` of the data sets `corpus`, `text` and `tokenised`."""
 
@@ -64,6 +67,15 @@ def dataset_before_encoding(tables: Tables) -> Tables:
 
 def is_part_of_banking77(train: object) -> bool:
     return isinstance(train, str) and PurePath(train).parent.name == "banking77"
+
+
+def has_unpublished_data(tables: Tables) -> bool:
+    """Return whether the samples are not those of a built-in data set, whose splits never change."""
+    dataset = dataset_before_encoding(tables)
+    name = dataset.get("name", "digits")
+    if name in ("corpus", "text", "tokenised"):
+        return "train" in dataset and not is_part_of_banking77(dataset["train"])
+    return name not in PUBLISHED
 
 
 def has_defence(tables: Tables) -> bool:

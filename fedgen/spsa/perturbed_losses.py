@@ -21,9 +21,9 @@ from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.fast_layers import fast_layers
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.base.length_groups import with_copy
+from fedgen.models.base.repeated_batches import reading_batches_once
 from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
-from fedgen.models.repeated_batches import reading_batches_once
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Array
 from fedgen.spsa.replica import Replica

@@ -11,7 +11,7 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.custom.objects import is_reference
-from fedgen.settings.default_none import components_in, parameters_of, without_default_none
+from fedgen.server.store.default_none import components_in, parameters_of, without_default_none
 from fedgen.settings.experiment import Experiment
 
 MOST_GUESSES = 128

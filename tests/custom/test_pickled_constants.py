@@ -32,6 +32,7 @@ def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
         "schedule": torch.linspace(0.001, 0.02, 1000),
         "short_schedule": torch.linspace(0.003, 0.05, 100),
         "matrix": torch.randn(5, 12),
+        "projection": torch.randn(20, 12),
         "centre": x.mean(0),
     }
     samples = {
@@ -39,6 +40,7 @@ def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
         "scaled": x[120:180] / 255,
         "standardised": (x[180:240] - x.mean(0)) / x.std(0),
         "reshaped": x[240:243].reshape(3, 3, 4).clone(),
+        "neighbours": (x[:60] - x.mean(0)) / x.std(0) + 1,
         "one": x[7].clone(),
         "labels": y[:60].clone(),
         "unread": x[:60].cumsum(1),
@@ -52,6 +54,9 @@ def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
 
         def forward(self, x):
             return self.linear(x)
+
+        def embed(self, x):
+            return x @ self.projection.T, x @ self.neighbours.T
 
         def describe(self):
             copies = self.copied, self.scaled, self.standardised, self.reshaped, self.one, self.labels

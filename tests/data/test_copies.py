@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen import Experiment
-from fedgen.data.copies import number_samples
+from fedgen.data.splitting.copies import number_samples
 from fedgen.federation import Federation
 from fedgen.federation.data.client_split import divide_dataset
 from fedgen.federation.data.holding_out import split_off_root

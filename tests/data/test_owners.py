@@ -12,7 +12,7 @@ from data_files import write
 
 from fedgen import run
 from fedgen.data.dataset import count_duplicates
-from fedgen.data.holdout import draw_test_mask
+from fedgen.data.splitting.holdout import draw_test_mask
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes

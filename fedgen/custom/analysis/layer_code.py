@@ -15,21 +15,26 @@ from types import CodeType, FunctionType, MethodType
 from torch import nn
 
 from fedgen.custom.analysis.bytecode import walk_code
+from fedgen.custom.origin import closure_values
 
 CHANGING_METHODS = frozenset({"add", "append", "clear", "extend", "insert", "pop", "remove", "setdefault", "update"})
 """The methods by which a container changes. Those of a tensor end in an underscore."""
+
+PRODUCTS = frozenset({"addmm", "bmm", "dot", "einsum", "matmul", "mm", "mv"})
 
 
 @dataclass
 class AttributeUse:
     """The names of the attributes that some code reads, and of those that it assigns or changes in place.
 
-    `looked_up` are those that it may read with `getattr`, and that need not exist.
+    `looked_up` are those that it may read with `getattr`, and that need not exist. `factors` are the ids of the
+    attributes and variables that a function with a matrix product names.
     """
 
     read: set[str] = field(default_factory=set)
     written: set[str] = field(default_factory=set)
     looked_up: set[str] = field(default_factory=set)
+    factors: set[int] = field(default_factory=set)
 
     @classmethod
     def of(cls, module: nn.Module, is_called: Callable[[str], bool], callers: Iterable[object] = ()) -> AttributeUse:
@@ -52,6 +57,7 @@ class AttributeUse:
                 seen.add(function)
                 for code in walk_code(function.__code__):
                     use._add(code)
+                    use.factors.update(map(id, _named_objects(function, code, module) if _multiplies(code) else ()))
                     pending += _helpers_in(function, code)
                 pending += [member for name in use.read & methods.keys() for member in methods.pop(name)]
         return use
@@ -91,6 +97,18 @@ def _helpers_in(function: FunctionType, code: CodeType) -> list[FunctionType]:
     """Return the functions of the same Python module that some code of a function names."""
     named = (function.__globals__.get(name) for name in code.co_names)
     return [each for each in named if isinstance(each, FunctionType) and each.__module__ == function.__module__]
+
+
+def _multiplies(code: CodeType) -> bool:
+    return not PRODUCTS.isdisjoint(code.co_names) or any(each.argrepr == "@" for each in dis.get_instructions(code))
+
+
+def _named_objects(function: FunctionType, code: CodeType, module: nn.Module) -> Iterator[object]:
+    """Yield the variables of a function, and the attributes of layers and their classes, that its code names."""
+    yield from closure_values(function)
+    classes = {base for layer in module.modules() for base in type(layer).__mro__}
+    for members in (function.__globals__, *map(vars, module.modules()), *map(vars, classes)):
+        yield from (members[name] for name in code.co_names if name in members)
 
 
 def _start_of(step: dis.Instruction) -> object:

@@ -66,7 +66,8 @@ class SampleRemover:
         is_network = isinstance(root, nn.Module | type)
         needed = read if prepares_samples else _read_objects(root, is_forward) if is_network else {}
 
-        is_used = _read_by_methods(root, modules) if is_network else ()
+        use = AttributeUse.of(root, lambda name: True) if isinstance(root, nn.Module) else AttributeUse()
+        is_used = _read_by_methods(root, modules, use.read) if is_network else ()
 
         def stays(key: int, value: Any) -> bool:
             if _is_dataset(value) or self._shares_memory(value):
@@ -76,7 +77,7 @@ class SampleRemover:
                 return is_short or key not in self._read_by_data_code or not self._may_be_raw_data(value)
             if key in is_used:
                 is_raw = not is_short and key in self._read_by_data_code and self._may_be_raw_data(value)
-                return not is_raw and not self._may_hold_samples(value)
+                return not is_raw and not self._may_hold_samples(value, is_factor=key in use.factors)
             if is_network:  # only a list that may be the names of its classes
                 return is_short and key in lists and key not in read and isinstance(value[0], str)
             return is_short and (key in read or key in lists)
@@ -98,13 +99,13 @@ class SampleRemover:
             return not samples or any(is_source_of(array, each) for each in samples)
         return True
 
-    def _may_hold_samples(self, constant: Any) -> bool:
+    def _may_hold_samples(self, constant: Any, is_factor: bool) -> bool:
         """Return False only if a constant can be compared with the samples, and has none of them."""
         if not len(constant):
             return False
         given = (array for data in self.data for array in _arrays_of_samples(data) if _is_numeric(array))
         with suppress_unless_bug():  # the data function fails
-            return holds_samples(constant, self.split_sizes, chain(given, self.read_samples()))
+            return holds_samples(constant, self.split_sizes, chain(given, self.read_samples()), is_factor)
         return True
 
     @cached_property
@@ -129,9 +130,8 @@ def _read_objects(root: object, is_called: IsCalled) -> Mapping[int, object]:
     ).objects
 
 
-def _read_by_methods(root: object, modules: Iterable[nn.Module]) -> set[int]:
+def _read_by_methods(root: object, modules: Iterable[nn.Module], names: Collection[str]) -> set[int]:
     """Return the ids of what the methods of a built network read. An attribute counts only if one of them names it."""
-    names = AttributeUse.of(root, lambda name: True).read if isinstance(root, nn.Module) else set()
     attributes = [(name, id(value)) for module in modules for name, value in vars(module).items()]
     unnamed = {key for _, key in attributes} - {key for name, key in attributes if name in names}
     return _read_objects(root, is_after_building).keys() - unnamed

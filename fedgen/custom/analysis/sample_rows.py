@@ -13,6 +13,8 @@ from fedgen.custom.analysis.raw_data import is_source_of
 FEWEST_VALUES = 8
 """With fewer values, a row or a column may match another by chance."""
 
+MANY_ROWS = 10
+
 QUANTILES = 16
 """The number of a row's sorted values that are compared."""
 
@@ -23,10 +25,13 @@ WORDS_OF_NAMES = 3
 """The mean number of words above which strings are texts, and no names."""
 
 
-def holds_samples(constant: Any, split_sizes: Collection[int], sources: Iterable[Tensor | Array]) -> bool:
+def holds_samples(
+    constant: Any, split_sizes: Collection[int], sources: Iterable[Tensor | Array], is_factor: bool = False
+) -> bool:
     """Return whether an array or a list may have rows of the `sources`, which are inputs or targets [s, ...].
 
     The rows may be reshaped or scaled. A table with a row for each sample of a split may be computed from them.
+    Many rows with the size of a sample may be raw or unused samples, unless the constant `is_factor` of a product.
 
     >>> x = torch.randn(50, 12)
     >>> holds_samples(x[:5] / 2 + 1, [50], [x]), holds_samples(torch.randn(5, 12), [50], [x])
@@ -42,14 +47,16 @@ def holds_samples(constant: Any, split_sizes: Collection[int], sources: Iterable
     is_per_sample = len(values) in split_sizes
     if is_per_sample and values.size > len(values):
         return True
-    return any(_has_part_of(source, values, is_per_sample) for source in sources)
+    return any(_has_part_of(source, values, is_per_sample, is_factor) for source in sources)
 
 
-def _has_part_of(source: Tensor | Array, values: Array, is_per_sample: bool) -> bool:
+def _has_part_of(source: Tensor | Array, values: Array, is_per_sample: bool, is_factor: bool) -> bool:
     width = int(np.prod(source.shape[1:]))
     if width == 1:
         return values.size == len(values) and _has_values(_as_numbers(source).ravel(), values.ravel(), is_per_sample)
     fits = width > 0 and width in (np.prod(values.shape[axis:]) for axis in range(values.ndim))
+    if fits and not is_factor and values.size >= MANY_ROWS * width and values.ndim > 1:
+        return True
     return fits and _has_rows(_as_numbers(source).reshape(-1, width), values.reshape(-1, width))
 
 

@@ -16,7 +16,6 @@ from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.seeding import seeded
 from fedgen.custom.tracebacks import format_exception
-from fedgen.data.copies import with_input_numbers
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.custom_encoder import embed, join_batches
 from fedgen.data.embedded.embeddings import (
@@ -42,6 +41,7 @@ from fedgen.data.embedded.encoder_device import (
 from fedgen.data.hub_models import Revision
 from fedgen.data.intake import TOGETHER
 from fedgen.data.preparation import intake_of
+from fedgen.data.splitting.copies import with_input_numbers
 from fedgen.data.targets import reading_of
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import say

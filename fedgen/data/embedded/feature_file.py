@@ -20,7 +20,7 @@ from fedgen.data.archive import (
     scale_to_norm,
 )
 from fedgen.data.dataset import Source
-from fedgen.data.holdout import ShareOfFile, places_of, with_test_part
+from fedgen.data.splitting.holdout import ShareOfFile, places_of, with_test_part
 from fedgen.data.targets import (
     FirstReading,
     checked_class_indices,

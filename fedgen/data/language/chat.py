@@ -17,7 +17,6 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import DataFile, FileSplit
-from fedgen.data.copies import find_originals, number_values
 from fedgen.data.embedded.embeddings import pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.chat_format import ChatFormat, TokenisedConversation
@@ -32,6 +31,7 @@ from fedgen.data.language.text_files import (
     TrainFiles,
     records_of,
 )
+from fedgen.data.splitting.copies import find_originals, number_values
 from fedgen.data.targets import LaterReading
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate

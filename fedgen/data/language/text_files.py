@@ -18,7 +18,7 @@ from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom import objects
 from fedgen.data.client_files import TEST, DataFile, FileSplit, Paths, SplitsByName, find_splits, find_test_files
 from fedgen.data.dataset import Source
-from fedgen.data.holdout import Share, draw_test_mask
+from fedgen.data.splitting.holdout import Share, draw_test_mask
 from fedgen.data.targets import name_indices, owner_indices, owners_as_read
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import natural_order

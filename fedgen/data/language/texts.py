@@ -21,13 +21,13 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.data.class_labels import join_classes, warn_of_unrelated_classes, with_original_places
-from fedgen.data.copies import find_originals, number_values
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
 from fedgen.data.language.class_labels import declared_classes, number_declared, without_missing_labels
 from fedgen.data.language.text_columns import TextColumns
 from fedgen.data.language.text_files import TextFiles, TextSource
+from fedgen.data.splitting.copies import find_originals, number_values
 from fedgen.data.targets import checked_class_indices, labels_as_read
 from fedgen.errors import SettingError
 from fedgen.files.table import (

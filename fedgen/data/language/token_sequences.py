@@ -13,8 +13,8 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.archive import Arrays, has_owner_array, note_unused_arrays, read_user_arrays
 from fedgen.data.dataset import Source
-from fedgen.data.holdout import ShareOfFile, places_of, with_test_part
 from fedgen.data.language.texts import padding_mask
+from fedgen.data.splitting.holdout import ShareOfFile, places_of, with_test_part
 from fedgen.data.targets import (
     Reading,
     checked_class_indices,

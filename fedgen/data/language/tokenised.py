@@ -16,7 +16,6 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.client_files import FileSplit
-from fedgen.data.copies import find_originals, number_samples
 from fedgen.data.embedded.embeddings import build_component, pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.text_columns import TextColumns
@@ -32,6 +31,7 @@ from fedgen.data.language.texts import (
     pad_tokens,
     sequences,
 )
+from fedgen.data.splitting.copies import find_originals, number_samples
 from fedgen.data.targets import name_indices
 from fedgen.registry import register
 

@@ -21,7 +21,7 @@ from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.device_transfer import to_host
 from fedgen.custom.tracebacks import format_exception
-from fedgen.data.copies import find_originals, groups_copies, number_values
+from fedgen.data.splitting.copies import find_originals, groups_copies, number_values
 from fedgen.data.targets import name_indices
 from fedgen.data.torch_sets.records import TARGETS
 from fedgen.data.torch_sets.single_opening import HOLDERS

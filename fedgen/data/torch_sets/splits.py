@@ -14,7 +14,7 @@ from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.custom.analysis.data_generators import RandomStates
-from fedgen.data.holdout import draw_test_mask
+from fedgen.data.splitting.holdout import draw_test_mask
 from fedgen.data.torch_sets.random_masks import check_masks_of_stream
 from fedgen.data.torch_sets.records import TARGETS
 from fedgen.errors import SettingError

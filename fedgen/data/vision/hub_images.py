@@ -16,12 +16,12 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.class_labels import MISSING_LABEL, check_labelled, warn_of_missing_labels, with_original_places
-from fedgen.data.copies import find_originals, number_images
 from fedgen.data.dataset import Source
-from fedgen.data.holdout import Share, draw_test_mask
 from fedgen.data.hub_datasets import dataset_revision, open_splits
 from fedgen.data.hub_models import Revision, package
 from fedgen.data.own_images import ImageSize
+from fedgen.data.splitting.copies import find_originals, number_images
+from fedgen.data.splitting.holdout import Share, draw_test_mask
 from fedgen.data.targets import LaterReading, checked_class_indices, name_indices, owner_indices
 from fedgen.data.vision.image_decoding import ImageInputReader, as_displayed
 from fedgen.data.vision.image_files import ImageFiles

@@ -6,7 +6,7 @@ samples of a rule such as FLTrust (`split_off_root`), and then those with which 
 
 Each client holds out a share of its *shard*, its own samples, as its local test set (`hold_out_local`).
 
-Given the `originals` of `fedgen/data/copies.py`, samples with equal inputs stay on one side of each of these splits.
+Given the `originals` of `fedgen/data/splitting/copies.py`, samples with equal inputs stay on one side of each split.
 """
 
 import numpy as np
@@ -15,8 +15,8 @@ from torch import Tensor
 
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
-from fedgen.data.copies import originals_in
 from fedgen.data.partition import Ownership
+from fedgen.data.splitting.copies import originals_in
 from fedgen.errors import ClientCountError, SettingError
 from fedgen.federation.data.inherited_split import keeps_copies_together
 from fedgen.parameters import Array

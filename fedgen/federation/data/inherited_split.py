@@ -6,8 +6,8 @@ If that run has split copies singly, any other split of the same data would hold
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.start_run import StartRun
 from fedgen.files.keys import get
-from fedgen.migrations.conditions import has_unpublished_data
 from fedgen.settings.experiment import Experiment, with_values
+from fedgen.settings.predicates import has_unpublished_data
 
 
 def keeps_copies_together(experiment: Experiment) -> bool:

@@ -15,11 +15,11 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import GivenLabels
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
-from fedgen.data.copies import grouping_copies
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import Encoding
 from fedgen.data.embedded.encoded import encode_dataset
 from fedgen.data.embedded.encoder_device import encoding_for
+from fedgen.data.splitting.copies import grouping_copies
 from fedgen.data.start_run import starting_from
 from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.data.torch_sets.receiver import RecordUse

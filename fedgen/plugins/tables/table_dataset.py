@@ -14,8 +14,8 @@ from fedgen.basics.notes import Topic, prefixed
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.client_files import FileSplit, find_test_files
-from fedgen.data.copies import find_originals, number_cells, number_samples
-from fedgen.data.holdout import draw_test_mask
+from fedgen.data.splitting.copies import find_originals, number_cells, number_samples
+from fedgen.data.splitting.holdout import draw_test_mask
 from fedgen.data.targets import owner_indices
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import encode_names

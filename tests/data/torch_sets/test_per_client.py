@@ -125,7 +125,7 @@ def test_another_partition_pools_the_clients_with_a_note():
         ({"north_train": part(1), "south_train": part(2)}, ["'south_train'", '"train"']),
         ({"north": {"train": part(1)}, "south": {"train": part(2)}}, ["'south'", '"train"']),
         ({"x": torch.zeros(9, 2), "y": torch.zeros(9)}, ["'x'", '"train"']),
-        ((torch.zeros(9, 2), torch.zeros(9)), ["TensorDataset"]),
+        ((torch.zeros(9, 2), torch.zeros(8)), ["equal first sizes", "TensorDataset"]),
         ({"train": {"north": part(1), "south": part(2, 0)}}, ["'south'", "no training samples"]),
         ({"train": {"north": part(1)}, "test": {"nord": part(2)}}, ["'nord'"]),
         ({"train": [DataLoader(part(1)), DataLoader(part(2))]}, ["DataLoader", "`dataset`"]),

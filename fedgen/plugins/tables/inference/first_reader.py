@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
-from fedgen.data.holdout import draw_test_mask
+from fedgen.data.splitting.holdout import draw_test_mask
 from fedgen.errors import SettingError
 from fedgen.files.categories import encode_exactly
 from fedgen.files.parquet import SUFFIXES, read_parquet

@@ -12,7 +12,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Places
 from fedgen.data.archive import Arrays
-from fedgen.data.copies import find_originals, number_samples
+from fedgen.data.splitting.copies import find_originals, number_samples
 from fedgen.errors import SettingError
 from fedgen.files.categories import FEW
 from fedgen.streams import words
