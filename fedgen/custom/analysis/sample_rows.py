@@ -1,6 +1,7 @@
 """Tells by its values whether a constant of a network is a copy of some samples."""
 
 from collections.abc import Collection, Iterable
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -51,10 +52,10 @@ def holds_samples(
 
 
 def _has_part_of(source: Tensor | Array, values: Array, is_per_sample: bool, is_factor: bool) -> bool:
-    width = int(np.prod(source.shape[1:]))
+    width = prod(source.shape[1:])
     if width == 1:
         return values.size == len(values) and _has_values(_as_numbers(source).ravel(), values.ravel(), is_per_sample)
-    fits = width > 0 and width in (np.prod(values.shape[axis:]) for axis in range(values.ndim))
+    fits = width > 0 and width in (prod(values.shape[axis:]) for axis in range(values.ndim))
     if fits and not is_factor and values.size >= MANY_ROWS * width and values.ndim > 1:
         return True
     return fits and _has_rows(_as_numbers(source).reshape(-1, width), values.reshape(-1, width))

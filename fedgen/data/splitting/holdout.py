@@ -34,7 +34,14 @@ def draw_test_mask(
     >>> labels[test].tolist()
     [0, 0, 1]
     """
-    original = np.arange(len(labels)) if originals is None else originals
+    singly = _draw(share, labels, where, groups, np.arange(len(labels)))
+    if originals is None or np.array_equal(singly, singly[originals]):
+        return singly
+    together = _draw(share, labels, where, groups, originals)
+    return together if together.any() else singly
+
+
+def _draw(share: float, labels: Array, where: str, groups: Sequence[Array], original: Array) -> NDArray[np.bool_]:
     copies = np.bincount(original)
     classes, places = np.unique(labels, return_inverse=True)
     if len(classes) > max(FEW, np.count_nonzero(copies) / 2):
@@ -56,7 +63,7 @@ def draw_test_mask(
         if count <= int((~also).sum()):
             spared = also
             test = _spread(order, spared, count, original)
-    return test if test.any() else draw_test_mask(share, labels, where, groups)
+    return test
 
 
 def _first_of_each(values: Array, order: Array) -> NDArray[np.bool_]:
