@@ -90,7 +90,13 @@ def test_a_stored_run_can_be_read_and_reported(name: str, tmp_path: Path, capsys
     [
         ({}, "66058a6f2dde0cb15fc8abad9171201cf1086502ea5b5649b90bf3d1f0fdcdc0"),
         (
-            {"data": {"dataset": {"name": "table", "path": "patients.csv", "reading": 5}, "standardise": False}},
+            {
+                "data": {
+                    "dataset": {"name": "table", "path": "patients.csv", "reading": 5},
+                    "standardise": False,
+                    "split_reading": 0,
+                }
+            },
             "9c14e4f9fa9933aac3bd2f694fc02be799ce478d50397434951e7eaec4657dfc",
         ),
         (
