@@ -1,8 +1,8 @@
-"""A `dataclass` that creates a frozen class in about a third of the time, for the hundreds that a run imports.
+"""A `dataclass` that creates a frozen class in a fraction of the time, for the hundreds that a run imports.
 
-The standard decorator compiles six methods for each frozen class. This one lets it collect the fields, compiles only
-the constructor, and adds the other methods as closures. The result is an ordinary dataclass, which `fields`, `replace`
-and the standard decorator of a subclass accept. `InitVar` is not supported.
+The standard decorator compiles six methods for each frozen class. This one lets it collect the fields, adds five
+methods as closures, and compiles the constructor when it is first used. The result is an ordinary dataclass, which
+`fields`, `replace` and the standard decorator of a subclass accept. `InitVar` is not supported.
 
 Code that exported folders copy must use the standard decorator.
 """
@@ -46,27 +46,44 @@ def dataclass(
     """
 
     def decorate(cls: Any) -> Any:
-        has_own_methods = any(name in vars(cls) for name in METHOD_NAMES)
-        if not frozen or has_own_methods or is_dataclass(cls):  # a subclass must be declared frozen like its base
+        if not frozen or any(name in vars(cls) for name in METHOD_NAMES):
             return dataclasses.dataclass(cls, frozen=frozen, kw_only=kw_only, eq=eq, repr=repr)
 
         cls.__doc__ = cls.__doc__ or cls.__name__  # or it would show a constructor without parameters
-        dataclasses.dataclass(cls, init=False, kw_only=kw_only, eq=False, repr=False)
+        has_base = is_dataclass(cls)  # then the standard decorator must check that both are frozen
+        dataclasses.dataclass(cls, frozen=has_base, kw_only=kw_only, init=False, eq=False, repr=False)
         options = cls.__dataclass_params__  # which subclasses and pydantic read
         options.init, options.frozen, options.eq, options.repr = True, True, eq, repr
 
         own = fields(cls)
-        methods = {"__init__": _constructor(cls, own), **_guards(cls, own)}
+        methods = _guards(cls, own)
         if eq:
             methods |= _comparisons(own)
         if repr:
             methods["__repr__"] = _description(own)
         for name, method in methods.items():
-            method.__module__, method.__qualname__, method.__name__ = cls.__module__, f"{cls.__qualname__}.{name}", name
-            setattr(cls, name, method)
+            _add_method(cls, name, method)
+        cls.__init__ = _PendingConstructor(cls)
         return cls
 
     return decorate if cls is None else decorate(cls)
+
+
+def _add_method(cls: type, name: str, method: Callable[..., object]) -> None:
+    method.__module__, method.__qualname__, method.__name__ = cls.__module__, f"{cls.__qualname__}.{name}", name
+    setattr(cls, name, method)
+
+
+class _PendingConstructor:
+    """Stands for `__init__` until that is first called or inspected. A run uses only some of the classes."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        constructor = _constructor(self._cls, fields(self._cls))
+        _add_method(self._cls, "__init__", constructor)
+        return constructor.__get__(instance, owner)
 
 
 def _constructor(cls: type, own: Sequence[Field[Any]]) -> Callable[..., None]:

@@ -37,6 +37,7 @@ def define(decorator, **options):
 
 
 def behaviour_of(cls):
+    signature = str(inspect.signature(cls))  # before the first call
     one = cls(self=1, names=("a",))
     others = [
         one,
@@ -46,7 +47,7 @@ def behaviour_of(cls):
         cls(self=2),
     ]
     return {
-        "signature": str(inspect.signature(cls)),
+        "signatures": [signature, str(inspect.signature(cls))],
         "options": repr(cls.__dataclass_params__),
         "match_args": cls.__match_args__,
         "values": [vars(each) for each in (*others, dataclasses.replace(one, size=2.0), copy.replace(one, self=3))],
