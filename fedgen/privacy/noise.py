@@ -2,18 +2,20 @@
 
 from functools import cached_property
 from math import sqrt
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import torch
 from torch import Tensor
 
 from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost, RunInfo
-from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise
 from fedgen.machine.random_generator import Words64, system_words
 from fedgen.privacy.accountant import multiplier_for
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_if_aggregated, clip_rows
+
+if TYPE_CHECKING:
+    from fedgen.geometry.uploads import SumsUpload
 
 
 def normal_of(run_info: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import cached_property
 from math import ceil
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -14,7 +15,9 @@ from fedgen.lazy_samples import reads_on_demand
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.parameters import Array
 from fedgen.streams import MAX_DEVICE_WORDS
-from fedgen.training.augment import Augmenter, SampleDraws
+
+if TYPE_CHECKING:
+    from fedgen.training.augment import Augmenter, SampleDraws
 
 MIN_DEVICE_SHUFFLE = 1 << 15
 """If the batches of a block have so many samples, a GPU shuffles them faster than the host."""

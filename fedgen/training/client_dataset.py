@@ -1,7 +1,7 @@
 """`loader.dataset` of `training.fit`: one client's samples as a torch data set."""
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -12,7 +12,9 @@ from fedgen.custom.device_transfer import to_device
 from fedgen.lazy_samples import LazySamples, is_ragged, is_random, on_device, read_ahead, reads_on_demand
 from fedgen.machine.device import HOST
 from fedgen.models.model import Model
-from fedgen.training.augment import Augmenter
+
+if TYPE_CHECKING:
+    from fedgen.training.augment import Augmenter
 
 
 class ClientDataset(torch.utils.data.Dataset[Any]):

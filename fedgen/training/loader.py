@@ -1,7 +1,7 @@
 """Turns the indices of minibatches into samples: read, poisoned and augmented. Every engine gets its data here."""
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -12,8 +12,10 @@ from fedgen.lazy_samples import read_ahead, reads_on_demand
 from fedgen.machine.device import HOST, on_host, rows_at, to_device_of
 from fedgen.machine.host_copies import with_host_copy
 from fedgen.parameters import Array
-from fedgen.training.augment import SampleDraws
 from fedgen.training.batches import Batches
+
+if TYPE_CHECKING:
+    from fedgen.training.augment import SampleDraws
 
 GATHERED_BYTES = 64 << 20
 """The size of the samples of coming steps that a GPU gathers with one kernel."""

@@ -14,7 +14,6 @@ from math import ceil, log, log2, prod, sqrt
 import numpy as np
 import torch
 
-from fedgen.attacks.custom_attack import FunctionAttack
 from fedgen.basics.data_classes import dataclass
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded_tables import OWN_PAGE_BYTES
@@ -29,9 +28,7 @@ from fedgen.parameters import Tensors
 from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
 from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
-from fedgen.server.rounds.gossip.peer_statistics import ROWS_PER_SUM
 from fedgen.server.rounds.metrics.held_out_evaluation import PEERS_PER_TASK
-from fedgen.server.rounds.storage.node_storage import assign_home_nodes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 from fedgen.settings.stored_parts import engines_with
 from fedgen.training.engines.vmap import graph_bytes
@@ -87,6 +84,8 @@ def kept_rows(federation: Federation) -> float:
 
 def foreign_neighbours(federation: Federation, workers: Sequence[str]) -> int:
     """The most peers of other nodes from which one node receives models, given the node of each worker."""
+    from fedgen.server.rounds.storage.node_storage import assign_home_nodes
+
     home = np.array(assign_home_nodes(federation, workers))
     edges = federation.network.graph(0).in_weights.tocoo()
     crossing = home[edges.row] != home[edges.col]
@@ -229,6 +228,8 @@ class WorkerMemory:
 
     def _gathered_rows(self) -> float:
         """Return the updates that custom code or a rule needs in one place."""
+        from fedgen.attacks.custom_attack import FunctionAttack
+
         federation, row_columns = self.federation, self.broadcast.reply_layout.size
         columns = federation.rule.gathered_columns(columns_of(row_columns, federation.slice_width))
         takes_all = self.broadcast.keeps_rows or self.broadcast.reduce in ("gather", "derive")
@@ -237,6 +238,8 @@ class WorkerMemory:
 
     def _gossip_phases(self) -> list[Parts]:
         """A round has three tables of models: before training, after it, and merged."""
+        from fedgen.server.rounds.gossip.peer_statistics import ROWS_PER_SUM
+
         peers, has_workers = self._cohort_clients, bool(self.workers)
         own_table_bytes = self._own_clients * self._model_bytes
         degree = int(self.federation.network.graph(0).degrees.max())

@@ -3,15 +3,13 @@
 from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.evaluation.units import Units
 from fedgen.files.shared.outages import exists, unavailable_as_setting_error
-from fedgen.server.drawing.canvas import COLOURS, inline
-from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
 from fedgen.server.formatting import (
     STATE_MARKS,
@@ -33,6 +31,9 @@ from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.tracking.as_fractions import result_with_fractions
 from fedgen.tracking.record import RoundRecord, final_metrics, parse_metrics
 from fedgen.tracking.result import Best, Result, RunReader
+
+if TYPE_CHECKING:
+    from fedgen.server.drawing.curves import Series
 
 MIDDLE = {
     "ink": "currentColor", "muted": "currentColor", "grid": "#8884", "edge": "#8888",
@@ -66,6 +67,8 @@ class Card:
 
     def html(self) -> str:
         """The card; all its texts are escaped."""
+        from fedgen.server.drawing.canvas import COLOURS, inline
+
         colours = "; ".join(f"--{role}: {colour}" for role, colour in (COLOURS | MIDDLE).items())
         head = f"<div><strong>{STATE_MARKS[self.state]} {escape(self.state)}</strong> {escape(self.title)}</div>"
         head += "".join(f'<div style="{WARNING}">Warning: {escape(each)}.</div>' for each in self.warnings)
@@ -121,6 +124,8 @@ def card_of(result: Result) -> Card:
 
 def curves_of(name: str | None, points: Mapping[str, Points]) -> str:
     """A metric by round on test, validation and training samples, as SVG; empty while no line has a second point."""
+    from fedgen.server.drawing.curves import by_round
+
     if name is None:
         return ""
     base = MetricName.of(name).base

@@ -10,6 +10,7 @@ means that its rows stay on the nodes.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -17,7 +18,6 @@ from torch import Tensor
 from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients.cohort import BlockClients
 from fedgen.clients.sharded_tables import Sharded, select_rows
-from fedgen.clients.stale_updates import StaleUpdate
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception, place_of, trace_in
 from fedgen.errors import FedgenError
@@ -29,12 +29,14 @@ from fedgen.server.pools.local.shared_memory import ReusableBuffers
 from fedgen.server.pools.placement import most_common_node
 from fedgen.server.pools.pool import Pool, results_or_raise
 from fedgen.server.pools.transport import Transport
-from fedgen.server.rounds.storage.node_storage import NodePeerStorage
-from fedgen.server.rounds.storage.peer_storage import LocalPeerStorage, PeerStorage
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.logs import Journal
 from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord
+
+if TYPE_CHECKING:
+    from fedgen.clients.stale_updates import StaleUpdate
+    from fedgen.server.rounds.storage.peer_storage import PeerStorage
 
 
 @dataclass
@@ -99,6 +101,9 @@ class Session:
     @cached_property
     def peer_storage(self) -> PeerStorage:
         """The storage of the gossip peers' models."""
+        from fedgen.server.rounds.storage.node_storage import NodePeerStorage
+        from fedgen.server.rounds.storage.peer_storage import LocalPeerStorage
+
         if self.pool.remote:
             return NodePeerStorage(self.federation, self.transport)
         return LocalPeerStorage(self.federation, self.buffers)

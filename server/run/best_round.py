@@ -3,13 +3,13 @@
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.evaluate import state_of
-from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.method import CLIENT
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
@@ -25,6 +25,9 @@ from fedgen.server.store.file_names import BEST, MODEL
 from fedgen.server.store.model_file import needs_frozen_weights, write_model
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Best, Result
+
+if TYPE_CHECKING:
+    from fedgen.contracts.generators import GeneratorState
 
 
 def generators_of(federation: Federation, run_state: RunState, holders: Tensor | None = None) -> GeneratorState | None:

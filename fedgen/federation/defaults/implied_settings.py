@@ -3,7 +3,7 @@
 A `HubSnapshot` is the local folder of one commit, the `revision`, of a model from the Hugging Face Hub.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
@@ -11,14 +11,16 @@ from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.hub_models import TOKENIZER_FILES, HubSnapshot, origin_of
 from fedgen.data.loaded_revision import loaded_snapshot, small_files_of
-from fedgen.data.own_images import OwnImages
-from fedgen.data.vision.hub_images import HubImages
 from fedgen.errors import SettingError
 from fedgen.federation.defaults.model_objects import load_custom_module
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, data_folder_of
+
+if TYPE_CHECKING:
+    from fedgen.data.own_images import OwnImages
+    from fedgen.data.vision.hub_images import HubImages
 
 
 def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:

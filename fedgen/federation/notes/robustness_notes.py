@@ -1,6 +1,5 @@
 """Notes on the limits of a run's attack and defence. Those on `aggregation.f` are in `bound_notes.py`."""
 
-from fedgen.aggregation.rare_inputs import examined_layers
 from fedgen.basics.notes import Note, Topic
 from fedgen.contracts import Attack
 from fedgen.custom.origin import names_custom_code
@@ -81,6 +80,8 @@ def flag_note(federation: Federation) -> str:
 def idle_filter_note(federation: Federation) -> str:
     if all(each.name != "rare_inputs" for each in federation.experiment.aggregation.wrappers):
         return ""
+    from fedgen.aggregation.rare_inputs import examined_layers
+
     if examined_layers(federation.method.layout):
         return ""
     return Topic.COMBINATION.warning(

@@ -23,12 +23,10 @@ from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.chunked_evaluation import evaluation_batch_size, tokens_at_once
 from fedgen.models.frozen_cache import FrozenLayers
-from fedgen.models.lower_blocks import LARGEST_RECORD_BYTES, LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.quantised import base_weight, quantised_layers
 from fedgen.models.weightless_copies import stored_dtype
 from fedgen.models.weights_on_demand import SavedModel, SavedTaskModel
-from fedgen.training.engines.sequential import Sequential
 
 
 @dataclass(frozen=True)
@@ -152,6 +150,8 @@ def _allocate_rest_of_block(federation: Federation, start: Tensor) -> list[objec
 
 def _step_with_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     """Run one step of one client, without DP-SGD (`noisy`) and without augmentation."""
+    from fedgen.training.engines.sequential import Sequential
+
     trainer = replace(
         federation.learner.trainer, model=model, engine=Sequential(), epochs=None, steps=1, noisy=None, augmenter=None
     )
@@ -166,6 +166,8 @@ def _step_with_gradients(federation: Federation, model: SavedModel, x: Tensor, y
 
 
 def _step_without_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
+    from fedgen.models.lower_blocks import LARGEST_RECORD_BYTES, LowerBlocks
+
     training = federation.experiment.training
     count = min(training.batch_size, training.micro_batch_size or training.batch_size)
     with torch.no_grad(), isolated_rng(), evaluating(model.module), computing_in(training.precision, HOST):

@@ -13,7 +13,6 @@ from fedgen.basics.sample_loading import Readers
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.pools.forks import can_fork
-from fedgen.server.pools.local.process_pool import ProcessPool
 from fedgen.server.pools.pool import BlockFailure, Interrupt, default_workers
 from fedgen.settings.experiment import Experiment
 
@@ -44,6 +43,8 @@ def spread(work: Callable[[Any], Any], items: Sequence[Any], long: bool) -> Iter
 
 
 def _by_copies(inherited: Inherited, numbers: Sequence[int]) -> Iterator[Any]:
+    from fedgen.server.pools.local.process_pool import ProcessPool
+
     with closing(ProcessPool(cast(Federation, inherited), default_workers, Interrupt())) as pool:
         for result in pool.map(_compute_item, numbers, None):
             if isinstance(result, BlockFailure):

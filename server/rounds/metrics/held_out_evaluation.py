@@ -21,7 +21,6 @@ from fedgen.federation.data.evaluation_sets import Evaluation, with_domain_means
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.metric_directions import directions, worst_case_names
 from fedgen.server.pools.pool import TaskItems
-from fedgen.server.rounds.gossip.peer_statistics import mean_row
 from fedgen.server.rounds.metrics.undefined_metrics import (
     FOR_SOME_BATCHES,
     FOR_SOME_PARTICIPANTS,
@@ -54,6 +53,8 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
 
 def evaluate_mean_model(session: Session, state: Tensors, peers: Tensor) -> Metrics:
     """Return the metrics of the mean of these peers' models."""
+    from fedgen.server.rounds.gossip.peer_statistics import mean_row
+
     federation = session.federation
     models = federation.for_evaluation(state)["model"]
     mean = session.peer_storage.to_rows(models, peers).map(mean_row).collect()[0]

@@ -33,7 +33,6 @@ from fedgen.server.rounds.metrics.training_metrics import average_training_metri
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star.dispatch import Dispatch, TimedDispatch
-from fedgen.server.rounds.star.fedbuff import BufferedDispatch
 from fedgen.server.rounds.star.message_bytes import count_traffic
 from fedgen.server.rounds.star.skipped_rounds import explain_skip
 from fedgen.server.rounds.star.unlearning import unlearn_if_wanted
@@ -185,6 +184,8 @@ def _dispatch_cohort(session: Session, broadcast: Broadcast) -> Dispatch:
     experiment = session.federation.experiment
     dispatch: Dispatch
     if experiment.federation.buffer:
+        from fedgen.server.rounds.star.fedbuff import BufferedDispatch
+
         dispatch = BufferedDispatch(session, broadcast)
     elif experiment.timed or experiment.resampled_by:  # simulated time, or a setting that replaces uniform sampling
         dispatch = TimedDispatch(session, broadcast)
