@@ -14,9 +14,9 @@ the module executes it, so it may affect any code.
 import ast
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib.util import resolve_name
 
 from fedgen.server.store.own_sources import parse_source
@@ -74,11 +74,11 @@ class ModuleSource:
         self.bindings |= bindings
         self.statements += statements
 
-    def imported_modules(self) -> Iterator[str]:
-        """Yield the names that importing this module imports. Some are members of modules."""
-        for statement in self.statements:
-            for node in _executed_nodes(statement):
-                yield from loaded_modules(node, self.package)
+    @cached_property
+    def imported_modules(self) -> list[str]:
+        """The names that importing this module imports. Some are members of modules."""
+        nodes = (node for statement in self.statements for node in _executed_nodes(statement))
+        return [name for node in nodes for name in loaded_modules(node, self.package)]
 
     def _has_effect(self, statement: ast.stmt) -> bool:
         if isinstance(statement, ast.FunctionDef) and statement.name == "__getattr__":  # it provides any name
@@ -149,6 +149,14 @@ def describe(node: object) -> str:
         fields = (f"{name}={describe(value)}" for name, value in ast.iter_fields(node) if value)
         return f"{type(node).__name__}({', '.join(fields)})"
     return f"[{', '.join(map(describe, node))}]" if isinstance(node, list) else repr(node)
+
+
+def describe_all(parts: Iterable[ast.stmt | str]) -> str:
+    """Return what `describe` does for a list of top-level statements and names."""
+    return f"[{', '.join(map(_describe_once, parts))}]"
+
+
+_describe_once = lru_cache(maxsize=4096)(describe)  # a source that has changed is parsed into other nodes
 
 
 def _parse(text: str | bytes) -> list[ast.stmt]:

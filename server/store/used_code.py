@@ -20,6 +20,7 @@ from functools import cache, lru_cache
 from hashlib import sha256
 from pathlib import Path
 from symtable import symtable
+from typing import NamedTuple
 
 from fedgen.clients.project.imports import import_folder_of
 from fedgen.custom.analysis.reachable_code import modules_with_computable_names
@@ -30,7 +31,7 @@ from fedgen.server.store.library_patches import script_file
 from fedgen.server.store.module_source import (
     Definition,
     ModuleSource,
-    describe,
+    describe_all,
     dotted_name,
     imported_names,
     loaded_modules,
@@ -76,7 +77,7 @@ class UsedCode:
     def add_imports(self, module: str, package: str, function: ast.stmt) -> None:
         """Add what a function uses of the modules that it imports itself, but not its globals."""
         inner_imports = self._import_within(function, package)
-        for dotted in _dotted_names(function):
+        for dotted in _summarise(function).dotted_names:
             self._use_inner_import(module, dotted, inner_imports, UseKind.CODE)
         for target in inner_imports.get("*", ()):
             self._use_imported(target.split("."), UseKind.CODE)
@@ -97,12 +98,12 @@ class UsedCode:
         for (module, name), use in sorted(self._uses.items()):
             source = self._sources[module]
             if name == EFFECTS:
-                parts: list[object] = [*source.effects]
+                parts: list[ast.stmt | str] = [*source.effects]
             elif name == NAMES:
                 parts = [*sorted({*source.bindings, *source.imports})]
             else:
                 parts = [*source.bindings.get(name, ()), *sorted(set(source.imports.get(name, ())))]
-            (assignments if use == UseKind.VALUE else definitions)[module][name] = short_hash(describe(parts))
+            (assignments if use == UseKind.VALUE else definitions)[module][name] = short_hash(describe_all(parts))
         return definitions, dict(assignments)
 
     def _read(self, module: str) -> ModuleSource:
@@ -122,7 +123,7 @@ class UsedCode:
                 continue
             source = self._sources[module] = self._read(module)
             if module != MAIN_MODULE:
-                for imported in source.imported_modules():
+                for imported in source.imported_modules:
                     self._import(imported)
             if source.effects:
                 self._uses[module, EFFECTS] = UseKind.UNHASHED
@@ -178,9 +179,9 @@ class UsedCode:
     def _follow(self, module: str, statement: ast.stmt, use: UseKind) -> None:
         """Add all that a statement uses."""
         inner_imports = self._import_within(statement, self._sources[module].package)
-        self._uses_all_modules |= any(map(_collects_subclasses, ast.walk(statement)))
-        global_names = _global_names(statement)
-        for dotted in _dotted_names(statement):
+        summary, global_names = _summarise(statement), _global_names(statement)
+        self._uses_all_modules |= summary.collects_subclasses
+        for dotted in summary.dotted_names:
             name = dotted[0]
             self._use_inner_import(module, dotted, inner_imports, use)
             if name in global_names:
@@ -192,7 +193,7 @@ class UsedCode:
     def _import_within(self, statement: ast.stmt, package: str) -> dict[str, list[str]]:
         """Add the modules that a statement imports, and return what each name that it imports may stand for."""
         inner_imports = defaultdict[str, list[str]](list)
-        for node in ast.walk(statement):
+        for node in _summarise(statement).imports:
             for loaded in loaded_modules(node, package):
                 self._import(loaded)
             for name, target in imported_names(node, package):
@@ -224,6 +225,20 @@ class UsedCode:
 
 def short_hash(text: str) -> str:
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:12]
+
+
+class _StatementSummary(NamedTuple):
+    imports: list[ast.AST]
+    dotted_names: list[tuple[str, ...]]
+    collects_subclasses: bool
+
+
+@lru_cache(maxsize=4096)
+def _summarise(statement: ast.stmt) -> _StatementSummary:
+    """Search a statement once for all runs. A source that has changed is parsed into other nodes."""
+    nodes = list(ast.walk(statement))
+    imports: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    return _StatementSummary(imports, [*_dotted_names(statement)], any(map(_collects_subclasses, nodes)))
 
 
 def _starts_runs(source: ModuleSource, statements: Iterable[ast.stmt]) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgen.machine.memory import without_garbage_collection
+from fedgen.machine.memory import creating_lasting_objects, without_garbage_collection
 
 
 @pytest.mark.parametrize("searching", [True, False])
@@ -19,6 +19,18 @@ def test_garbage_collection_pauses_and_is_restored_after_an_error(searching: boo
         assert gc.isenabled() == searching
     finally:
         gc.enable()
+
+
+def test_objects_that_the_program_has_frozen_stay_frozen() -> None:
+    was_frozen = gc.get_freeze_count() > 0
+    gc.freeze()
+    try:
+        with creating_lasting_objects():
+            assert not gc.isenabled()
+        assert gc.get_freeze_count() > 0
+    finally:
+        if not was_frozen:
+            gc.unfreeze()
 
 
 WATCHED_START = """

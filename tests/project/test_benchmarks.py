@@ -20,6 +20,7 @@ from paths import ROOT
         ),
         pytest.param("own_task", ("U-Net", "GRU"), marks=pytest.mark.slow),
         pytest.param("whole_runs", ("`readme` |", "`gossip_recipe` |"), marks=pytest.mark.slow),
+        pytest.param("fixed_costs", ("their import, ms |", "`own_model`, ms |"), marks=pytest.mark.slow),
         pytest.param("loading", ("plain loop, persistent workers", "fedgen, `compute_loss`"), marks=pytest.mark.slow),
         pytest.param("loop", ("MLP 784-128-10", "LeNet-5"), marks=pytest.mark.slow),
         pytest.param(

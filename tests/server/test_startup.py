@@ -46,17 +46,28 @@ def test_init_imports_no_heavy_library(purpose: str, tmp_path: Path) -> None:
     assert json.loads(out.splitlines()[-1]) == []
 
 
+TINY_RUN = f"""
+import sys
+from fedgen import Experiment, run
+
+run(Experiment(data=dict(clients=4), federation=dict(rounds=1), tracking=dict(report=False)), sys.argv[1])
+own = [module for name, module in sys.modules.items() if name.startswith("fedgen.")]
+classes = set(each for module in own for each in vars(module).values() if isinstance(each, type))
+guards = [getattr(vars(each).get("__setattr__"), "__code__", None) for each in classes]
+print(len(own), sum(code.co_filename == "<string>" for code in guards if code))
+print([name for name in {UNUSED} if name in sys.modules])
+"""
+
+
 def test_a_run_loads_only_what_it_needs(tmp_path: Path) -> None:
-    """Torch's compiler takes 2 to 3 seconds, the others one or two."""
-    program = (
-        "import sys; from fedgen import Experiment, run\n"
-        "tables = {'data': {'clients': 4}, 'federation': {'rounds': 1}, 'tracking': {'report': False}}\n"
-        "run(Experiment(**tables), sys.argv[1])\n"
-        f"print([name for name in {UNUSED} if name in sys.modules])"
-    )
-    command = [sys.executable, "-c", program, str(tmp_path / "run")]
+    """Torch's compiler takes 2 to 3 seconds, the others one or two. Standard frozen dataclasses are slow to create."""
+    command = [sys.executable, "-c", TINY_RUN, str(tmp_path / "run")]
     out = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    assert out.splitlines()[-1] == "[]"
+    counts, unused = out.splitlines()[-2:]
+    assert unused == "[]"
+    modules, standard_frozen_classes = map(int, counts.split())
+    assert modules <= 770
+    assert standard_frozen_classes <= 80
 
 
 def test_a_command_waits_for_threads_and_exit_handlers(tmp_path: Path) -> None:

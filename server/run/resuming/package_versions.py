@@ -1,5 +1,6 @@
 """Finds the versions of the installed packages that a run uses."""
 
+import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -21,11 +22,18 @@ def _versions_of(module: str) -> Iterator[tuple[str, str]]:
     try:
         yield module, metadata.version(module)
     except metadata.PackageNotFoundError:
-        for package in _packages_by_module(tuple(sys.path)).get(module, []):
+        for package in _packages_by_module(_installation_folders()).get(module, []):
             with suppress(metadata.PackageNotFoundError):
                 yield package, metadata.version(package)
 
 
+def _installation_folders() -> tuple[tuple[str, int], ...]:
+    """Return the folders of `sys.path` that hold packages, each with the time of its last installation."""
+    folders = (os.path.abspath(folder) for folder in sys.path if any(metadata.distributions(path=[folder])))
+    return tuple((folder, os.stat(folder).st_mtime_ns) for folder in folders if os.path.exists(folder))
+
+
 @cache
-def _packages_by_module(search_path: tuple[str, ...]) -> Mapping[str, list[str]]:
+def _packages_by_module(installation_folders: object) -> Mapping[str, list[str]]:
+    """Read the file lists of all packages, which takes up to a second. The argument only keys the cache."""
     return metadata.packages_distributions()
