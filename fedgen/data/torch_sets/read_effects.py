@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import is_
 from types import FunctionType, ModuleType
+from typing import Any
 from zlib import crc32
 
 import numpy as np
@@ -42,7 +43,7 @@ class Snapshot:
 class _Globals:
     """The present values of the globals that a function names."""
 
-    function: FunctionType
+    function: Any  # a FunctionType, which mypy would take for a descriptor
 
     def __iter__(self) -> Iterator[object]:
         return map(self.function.__globals__.get, self.function.__code__.co_names)
