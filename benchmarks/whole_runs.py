@@ -232,18 +232,19 @@ def measure_in_fork(side: Side, name: str, tiny: bool, seed: int) -> Measurement
 
 
 def summarise(name: str, loop: Sequence[Measurement], ours: Sequence[Measurement], learns: bool) -> list[str]:
-    """Return a row of the table. Its ratios are medians of the ratios of the repeats."""
-    pairs = list(zip(ours, loop, strict=True))
-    ratios = [one.seconds / other.seconds for one, other in pairs]
+    """Return a row of the table. Its ratios are those of the medians, and their range is that of the repeats."""
+    ratios = [one.seconds / other.seconds for one, other in zip(ours, loop, strict=True)]
+    plain_s, fedgen_s = (median(one.seconds for one in side) for side in (loop, ours))
     fixed = of_rounds = memory = "–"
     if ours[0].fixed_seconds is not None:
-        fixed = f"{median(one.fixed_seconds or 0 for one in ours):.1f}"
-        of_rounds = f"{median((one.seconds - (one.fixed_seconds or 0)) / other.seconds for one, other in pairs):.1f}"
+        fixed_s = median(one.fixed_seconds or 0 for one in ours)
+        fixed, of_rounds = f"{fixed_s:.2f}", f"{(fedgen_s - fixed_s) / plain_s:.1f}"
         memory = ", ".join(f"{median(one.added_mb for one in side):,.0f}" for side in (loop, ours))
     return [
         name,
-        *(f"{median(one.seconds for one in side):.1f}" for side in (loop, ours)),
-        f"{median(ratios):.1f} ({min(ratios):.1f} to {max(ratios):.1f})",
+        f"{plain_s:.2f}",
+        f"{fedgen_s:.2f}",
+        f"{fedgen_s / plain_s:.1f} ({min(ratios):.1f} to {max(ratios):.1f})",
         fixed,
         of_rounds,
         memory,
