@@ -1,6 +1,6 @@
 """The version of fedgen."""
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 PROTOCOLS = {
     "0.1": 2,
@@ -15,6 +15,7 @@ PROTOCOLS = {
     "0.10": 11,
     "0.11": 12,
     "0.12": 13,
+    "0.13": 14,
 }
 """Major and minor version -> the protocol between a server and its sites; a new protocol needs a new version.
 

@@ -11,7 +11,7 @@ auth:
 max_workers: 4
 idle_timeout_minutes: 5
 docker:
-  image: registry.example.org/fedgen:0.12.0-cuda # built for CUDA, with boto3 in EXTRAS
+  image: registry.example.org/fedgen:0.13.0-cuda # built for CUDA, with boto3 in EXTRAS
   container_name: fedgen
   run_options: [--entrypoint=/usr/bin/env, --volume=/mnt/runs:/runs, --shm-size=60g] # Ray starts the container with the command bash
   worker_run_options: [--gpus=all, --ulimit=memlock=-1:-1] # NCCL pins memory

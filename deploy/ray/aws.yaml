@@ -10,7 +10,7 @@ auth:
 max_workers: 8
 idle_timeout_minutes: 5
 docker:
-  image: registry.example.org/fedgen:0.12.0 # built with --build-arg EXTRAS=boto3
+  image: registry.example.org/fedgen:0.13.0 # built with --build-arg EXTRAS=boto3
   container_name: fedgen
   run_options: [--entrypoint=/usr/bin/env, --volume=/mnt/runs:/runs] # Ray starts the container with the command bash
 # /runs is an EFS file system, which outlasts the cluster. Its mount targets must admit the nodes on port 2049.

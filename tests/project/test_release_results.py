@@ -19,7 +19,9 @@ from fedgen import resume
 RELEASE = "f1afe0840c6712e7d6f87c820d6f4aac4b37226b"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
-DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
+DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
+    ("regression", aspect): "rows with equal inputs stay on one side of the split" for aspect in ("hashes", "metrics")
+}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
 
 

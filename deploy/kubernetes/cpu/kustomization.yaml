@@ -2,4 +2,4 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
 images:
-  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.12.0 }
+  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.13.0 }

@@ -3,4 +3,4 @@ kind: Kustomization
 namespace: fedgen
 resources: [../storage, pod.yaml]
 images:
-  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.12.0 }
+  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.13.0 }

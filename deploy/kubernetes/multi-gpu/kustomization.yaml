@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
 images:
-  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.12.0-cuda }
+  - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.13.0-cuda }
 patches:
   - target: { kind: RayJob, name: fedgen }
     patch: |-
