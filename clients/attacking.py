@@ -47,6 +47,8 @@ def build_attack_context(
         receiver=receiver,
         start=start,
         gradients=torch.stack(own_gradients) if own_gradients else None,
+        norm_limit=components.limits(changes=context.round >= 0 and start is None).norm,
+        slice_width=components.slice_width,
     )
 
 

@@ -35,5 +35,6 @@ if __name__ == "__main__":  # fedgen imports this file as own_module from the sc
         model={"name": "own_module:Net", "loss": "own_module:smoothed", "metrics": ["own_module:top_two", "accuracy"]},
         federation={"rounds": 10, "cohort": 5},
     )
-    for name, values in run(experiment).history.items():
-        print(f"{name:30}", *(f"{value:.3f}" for value in values))
+    result = run(experiment)
+    for name in result.metrics:
+        print(f"{name:30}", *(f"{value:.3f}" for value in result.history[name]))

@@ -28,6 +28,7 @@ from torch import Tensor
 from fedgen.aggregation.admission import Decision, decide, measure_honest_distances
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.inbox_batches import weigh_ahead, weighing_rule
+from fedgen.aggregation.reported_numbers import group_means
 from fedgen.aggregation.running_statistics import merge_batched
 from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import CENTRAL_NOISE_KEYS, RULE_KEYS, mark_used
@@ -192,7 +193,7 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
     memories: dict[int, Tensors] = {}
     diagnostics = [Diagnostics() for _ in range(len(models))]
     scores: list[dict[str, float]] = [{} for _ in range(len(models))]
-    has_attackers = bool(components.experiment.byzantine.clients)
+    has_attackers = components.experiment.byzantine.has_attack
 
     for index, decision in enumerate(_prepare_aggregations(components, inputs, peers, admitted)):
         receiver = int(peers.clients[index])
@@ -209,7 +210,7 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
 
         # The simulation knows who attacks, so it can score the rule's decision for the log.
         is_byzantine = components.byzantine_among(decision.context.clients, inputs.round)
-        scores[index] = measure_trust(is_byzantine, result.trust)
+        scores[index] = measure_trust(is_byzantine, result.trust) | group_means(result.diagnostics.by_row, is_byzantine)
         if has_attackers or not components.rule.linear:
             scores[index] |= exclusion_scores(result, is_byzantine, has_attackers)
         diagnostics[index] = result.diagnostics

@@ -14,6 +14,9 @@ from fedgen.rows import Append, Combine
 EXCLUDED = "excluded"
 """The diagnostic by row with which a rule names the clients that it left out: bool[n]."""
 
+SHARES = ("voice", "weight")
+"""The diagnostics by row that are a share of the aggregate, and therefore 0 for a row that is left out."""
+
 
 def clipped_shares(kept: Array, norms: Array, bound: float) -> Tensor:
     """Return the coefficients float64[n] of the mean of the rows kept bool[n], with norms[n] clipped to `bound`."""
@@ -28,9 +31,9 @@ def clipped_mean(updates: Rows, kept: Array, norms: Array, bound: float) -> Aggr
     return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
 
 
-def for_all_rows(values: Tensor, kept: Tensor) -> Tensor:
-    """Expand values[k, ...] of the rows kept bool[n] to [n, ...], with zeros for the others."""
-    expanded = values.new_zeros(len(kept), *values.shape[1:])
+def for_all_rows(values: Tensor, kept: Tensor, fill: float = 0) -> Tensor:
+    """Expand values[k, ...] of the rows kept bool[n] to [n, ...], with `fill` for the others."""
+    expanded = values.new_full((len(kept), *values.shape[1:]), fill)
     expanded[kept.to(values.device)] = values
     return expanded
 
@@ -52,28 +55,36 @@ def cosines(gram: Array) -> Array:
 
 
 def with_all_rows(aggregation: Aggregation, kept: Tensor) -> Aggregation:
-    """Extend the coefficients and per-row diagnostics of the rows kept bool[n] with zeros for the others."""
+    """Extend the result for the rows kept bool[n] to the others, which have no weight, and no other score (NaN)."""
+
+    def extend(name: str, values: Tensor) -> Tensor:
+        is_score = values.is_floating_point() and name not in SHARES
+        return for_all_rows(values, kept, torch.nan if is_score else 0)
+
     return aggregation.for_rows(
         lambda values: for_all_rows(values, kept),
-        lambda by_row: {name: for_all_rows(values, kept) for name, values in by_row.items()},
+        lambda by_row: {name: extend(name, values) for name, values in by_row.items()},
     )
+
+
+def excluded_rows(aggregation: Aggregation, rows: int) -> Array | None:
+    """Return bool[rows], the rows that the rule names, or else those whose coefficient is 0; None without either."""
+    named, coefficients = aggregation.diagnostics.by_row.get(EXCLUDED), aggregation.trust
+    if named is not None and named.shape == (rows,):
+        return on_host(named).bool().numpy()
+    return None if coefficients is None else np.equal(coefficients.numpy(force=True), 0)
 
 
 def exclusion_scores(aggregation: Aggregation, byzantine: Tensor, is_attacked: bool = True) -> dict[str, float]:
     """Return the number of excluded clients, and the rates against byzantine bool[n] that are defined.
 
-    A client is excluded if the rule says so, or else if its coefficient is exactly 0. Other rules get no metrics.
-    Unless the run `is_attacked`, there is no precision.
+    A rule without `excluded_rows` gets no metrics. Unless the run `is_attacked`, there is no precision.
 
     >>> exclusion_scores(Aggregation(torch.zeros(1), torch.tensor([0, 0, 1.0])), torch.tensor([1, 0, 0]) > 0)
     {'excluded': 2.0, 'exclusion_precision': 0.5, 'exclusion_recall': 1.0, 'false_exclusion_rate': 0.5}
     """
-    named, coefficients = aggregation.diagnostics.by_row.get(EXCLUDED), aggregation.trust
-    if named is not None and named.shape == byzantine.shape:
-        excluded = on_host(named).bool().numpy()
-    elif coefficients is not None:
-        excluded = coefficients.numpy(force=True) == 0
-    else:
+    excluded = excluded_rows(aggregation, len(byzantine))
+    if excluded is None:
         return {}
     attacking = byzantine.numpy()
     attackers = np.count_nonzero(attacking)

@@ -135,8 +135,9 @@ class Participants:
     # Attackers
 
     def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
-        """Return bool[n], the clients that attack in this round."""
-        if not self._experiment.byzantine.attacks_in(round):
+        """Return bool[n], the clients that attack in this round. With the attack "none", nobody does."""
+        section = self._experiment.byzantine
+        if not (section.has_attack and section.attacks_in(round)):
             return torch.zeros(len(clients), dtype=torch.bool)
         return self.is_compromised(clients, round)
 

@@ -478,6 +478,11 @@ TOKENS = feature("tokens, such as those of sentence pairs", lambda s: s.built("r
 GRADIENT_ATTACK = part_is("byzantine.attack", "gradient_ascent") | feature(
     "a custom attack like it", lambda s: s.built("attack").gradient_samples, "byzantine.attack"
 )
+RULE_TRIALS = feature(
+    "an attack function that takes `rule` or `excluded`",
+    lambda s: getattr(s.built("attack"), "tries_rule", False),
+    "byzantine.attack",
+)
 ATTACKERS_TRAINING = feature(
     "an attack with its own `lr` or `epochs`", lambda s: s.built("attack").local_training(), "byzantine.attack"
 )

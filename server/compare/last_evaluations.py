@@ -7,6 +7,7 @@ from statistics import fmean
 
 from fedgen.errors import SettingError
 from fedgen.evaluation.units import Units
+from fedgen.server.compare.round_means import with_round_means
 from fedgen.server.compare.runs import Run
 from fedgen.server.store.stored_run import direction_of
 
@@ -21,7 +22,7 @@ def with_means_of_last(runs: Sequence[Run], metrics: Sequence[str]) -> list[Run]
             most = max((len(run.evaluations) for run in runs if run.is_usable), default=count)
             if most < count:
                 raise SettingError(f"{name}: no run has {count} evaluations, only up to {most}; name fewer")
-            runs = [_with_mean(run, name, match["metric"], count) for run in runs]
+            runs = [_with_mean(with_round_means(run, [match["metric"]]), name, match["metric"], count) for run in runs]
     return list(runs)
 
 

@@ -2,7 +2,8 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from math import inf
+from itertools import filterfalse
+from math import inf, isnan
 from pathlib import Path
 from statistics import fmean
 
@@ -21,7 +22,7 @@ from fedgen.server.formatting import (
     printable,
 )
 from fedgen.server.store.file_names import RESOLVED, STUDY
-from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun, direction_of
+from fedgen.server.store.stored_run import LOGGED_DIRECTIONS, Index, StoredRun, direction_of
 
 
 def list_runs(folder: Path, by: str = "") -> str:
@@ -42,7 +43,9 @@ def list_runs(folder: Path, by: str = "") -> str:
 def _sort_runs(paths: Sequence[Path], by: str) -> tuple[list[Path], str]:
     """Sort the best runs first, and also return the stored name of the metric."""
     runs = {path: StoredRun(path) for path in paths if (path / RESOLVED).is_file()}
-    by = meant_by(by, {*TO_HONEST, *(name for run in runs.values() for name in measures(run.result.get("metrics")))})
+    by = meant_by(
+        by, {*LOGGED_DIRECTIONS, *(name for run in runs.values() for name in measures(run.result.get("metrics")))}
+    )
     metrics = {path: _metrics(run, by) for path, run in runs.items()}
     known = {name for each in metrics.values() for name in each}
     if known and by not in known:
@@ -59,10 +62,10 @@ def _sort_runs(paths: Sequence[Path], by: str) -> tuple[list[Path], str]:
 
 
 def _metrics(run: StoredRun, by: str) -> Mapping[str, float | str | None]:
-    """Return the result's metrics and, if `by` is in `TO_HONEST`, its mean over the rounds."""
+    """Return the result's metrics and, if `by` is a diagnostic with a known direction, its mean over the rounds."""
     metrics = measures(run.result.get("metrics"))
-    points = run.to_honest.get(by) if metrics and by in TO_HONEST else None
-    return {**metrics, by: fmean(value for _, value in points)} if points else metrics
+    values = run.logged.get(by) if metrics and by in LOGGED_DIRECTIONS else None
+    return {**metrics, by: fmean(filterfalse(isnan, values))} if values else metrics
 
 
 def _line(path: Path, folder: Path, by: str) -> tuple[str, str, str] | None:

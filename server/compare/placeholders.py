@@ -36,6 +36,18 @@ def placeholder_runs(index: Index, runs: Sequence[Run]) -> list[Run]:
     configs = {name: begun[name].requested_config for name in index.runs if name in begun}
     automatic = frozenset(key for run in begun.values() for key in run.automatic)
     common_label = next((get(configs[name], LABEL) for name in configs if LABEL not in index.runs[name]), "")
+    return _build_runs(index, _reconstruct_configs(index, missing, configs), common_label, automatic)
+
+
+def planned_runs(index: Index) -> list[Run]:
+    """Return the runs that a study still includes, as if none of them had begun."""
+    names = [name for name in index.runs if name not in index.earlier]
+    return _build_runs(index, _reconstruct_configs(index, names, begun={}), common_label="", automatic=frozenset())
+
+
+def _build_runs(
+    index: Index, configs: Mapping[str, Config], common_label: object, automatic: frozenset[str]
+) -> list[Run]:
     return [
         Run(
             folder=index.folder / RUNS / name,
@@ -51,7 +63,7 @@ def placeholder_runs(index: Index, runs: Sequence[Run]) -> list[Run]:
             study_labels=Labels(index.labels),
             automatic=automatic.difference(key for key, value in index.runs[name].items() if value != "auto"),
         )
-        for name, config in _reconstruct_configs(index, missing, configs).items()
+        for name, config in configs.items()
     ]
 
 

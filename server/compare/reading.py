@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import cache
 from itertools import compress
 from pathlib import Path
-from statistics import fmean
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import WarningNote
@@ -29,6 +28,7 @@ from fedgen.server.compare.requested_settings import (
     requested_settings,
     with_default_scaling_as_true,
 )
+from fedgen.server.compare.round_means import with_round_means
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
 from fedgen.server.compare.shared_errors import without_exception_text
 from fedgen.server.formatting import bound_name, finite
@@ -38,8 +38,9 @@ from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.logs import OF_LAST_ROUND
 from fedgen.server.store.moved_project import find_moves, with_paths
+from fedgen.server.store.script_names import import_paths_in, names_on_import, renamed, script_of
 from fedgen.server.store.shown_run import ShownRun
-from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.store.superseded import is_superseded, superseded_privacy
 from fedgen.settings.text_encoding import without_encoding
@@ -132,8 +133,28 @@ def _read_all(folders: Iterable[Path], studies: Iterable[Index]) -> list[Run]:
     for folder in folders:
         study = study_of.get(folder.resolve())
         runs.append(replace(_read(folder, study), superseded_privacy=read_superseded(study.folder) if study else {}))
+    runs = _with_imported_names(runs)
     configs = complete_settings(_with_rate_origin(runs), [run.data for run in runs])
     return [_with_config(run, config) for run, config in zip(runs, configs, strict=True)]
+
+
+def _with_imported_names(runs: Sequence[Run]) -> list[Run]:
+    """Name a script's components as the runs do that have imported them, so that each has one name."""
+    paths_by_run = [import_paths_in(run.config) for run in runs]
+    all_paths = set().union(*paths_by_run)
+    names_by_run = [
+        names_on_import(paths, run.script, all_paths) for run, paths in zip(runs, paths_by_run, strict=True)
+    ]
+    all_names = {old: new for names in names_by_run for old, new in names.items()}
+    return [
+        replace(
+            run,
+            config=renamed(run.config, names),
+            written=renamed(run.written, names),
+            study_labels=Labels(renamed(run.study_labels.texts, all_names)),
+        )
+        for run, names in zip(runs, names_by_run, strict=True)
+    ]
 
 
 def _with_rate_origin(runs: Sequence[Run]) -> list[Mapping[str, object]]:
@@ -163,17 +184,16 @@ def _read(folder: Path, study: Index | None) -> Run:
         planned = study.settings_of(name)
         config = _with_planned_names(with_paths(config, find_moves(config, planned)), planned)
     metrics = {name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}
-    means_over_rounds = {name: fmean(value for _, value in points) for name, points in stored.to_honest.items()}
-    return Run(
+    run = Run(
         folder=folder,
         name=stored.name,
         state=stored.state,
         message=str(stored.result.get("message") or ""),
         config=mask_settings(config),
-        metrics=metrics | means_over_rounds | stored.measurements,
+        metrics=metrics | stored.measurements,
         leading=stored.leading,
         units=stored.units,
-        points=stored.points | stored.to_honest,
+        points=stored.points,
         directions={**stored.directions, **dict.fromkeys(stored.measurements, True)},
         settings={},
         code=stored.code,
@@ -200,7 +220,12 @@ def _read(folder: Path, study: Index | None) -> Run:
         evaluations=_scheduled_evaluations(stored),
         warnings=tuple(dict.fromkeys((*map(_shareable, stored.warnings), *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
+        logged=stored.logged,
+        logged_rounds=tuple(record.round for record in stored.records),
+        may_have_shared=study is not None and folder.resolve().name not in study.lone_runs,
+        script=script_of(stored.environment),
     )
+    return with_round_means(run, TO_HONEST)
 
 
 def _shareable(warning: WarningNote) -> WarningNote:

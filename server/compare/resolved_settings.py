@@ -7,10 +7,22 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedgen.files.keys import get
-from fedgen.server.compare.differences import UNSET, as_hashable, differing, is_within, unset_other_modes
+from fedgen.server.compare.differences import (
+    DERIVED,
+    UNSET,
+    as_hashable,
+    differing,
+    is_within,
+    result_affecting_settings,
+    unset_other_modes,
+)
 from fedgen.server.compare.labels import format_distinctly, merge_labels
 from fedgen.server.compare.requested_settings import BOUND, RULE
 from fedgen.server.compare.runs import Run, values_at
+from fedgen.server.compare.stated_parameters import COMPONENTS
+
+LEFT_OPEN = ("auto", "default")
+"""The values with which an experiment leaves a setting to fedgen."""
 
 
 def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
@@ -45,5 +57,18 @@ def automatic_value(run: Run, key: str) -> object:
 
 def differing_automatic_keys(runs: Sequence[Run]) -> list[str]:
     """Return the settings that some runs have derived from others, and whose values differ."""
-    keys = sorted({key for run in runs for key in run.automatic})
+    keys = sorted({key for run in runs for key in run.automatic} | unshown_defaults(runs))
     return [key for key in keys if len({as_hashable(automatic_value(run, key)) for run in runs} - {UNSET}) > 1]
+
+
+def unshown_defaults(runs: Sequence[Run]) -> set[str]:
+    """Return the further settings that a run has left to fedgen, and that no column shows, as labels stand for them.
+
+    GGEUR, for example, scales its inputs by default, and FedAvg does not. The parameters of the components that are
+    compared are left out, as they make up these methods.
+    """
+    written = {
+        key for run in runs for key, value in result_affecting_settings(run.written).items() if value in LEFT_OPEN
+    }
+    stated = {key for run in runs for key in (*run.automatic, *run.settings)}
+    return {key for key in written if not is_within(key, *stated, *DERIVED, *COMPONENTS)}

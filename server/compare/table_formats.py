@@ -1,17 +1,22 @@
 """Writes a table of runs as text, CSV, Markdown or LaTeX."""
 
 from collections.abc import Callable, Iterable, Mapping
+from math import isnan
 
 from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of, with_other_warnings
+from fedgen.server.compare.difference_texts import difference_cells
 from fedgen.server.compare.labels import label_of
 from fedgen.server.compare.latex_helpers import latex, latex_row, note_rows
+from fedgen.server.compare.paired_tests import Difference, differences_from_reference
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys, with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.runs import factor_in_files
 from fedgen.server.compare.table import SPREADS, Estimate, RunTable, Spread, all_runs
 from fedgen.server.compare.table_notes import reason_of, remarks, states_in
 from fedgen.server.formatting import align_columns, is_share, markdown, metric_label, printable
+
+DIFFERENCE_COLUMNS = ("difference", "difference_low", "difference_high", "p", "adjusted_p")
 
 
 def format_estimate(metric: str, estimate: Estimate | None, spread: Spread = "deviation") -> str:
@@ -49,14 +54,16 @@ def heads(table: RunTable) -> list[str]:
     """Return the column headings. There is a column of remarks only if some row has one."""
     metrics = [metric_label(metric) for metric in table.metrics]
     remarks = ["remark"] if any(row.remark for row in table.rows) else []
-    return [*map(printable, table.heads.values()), *metrics, "runs", *remarks]
+    differences = next(iter(difference_cells(table)), {})
+    return [*map(printable, table.heads.values()), *metrics[:1], *differences, *metrics[1:], "runs", *remarks]
 
 
 def cells(table: RunTable) -> list[list[str]]:
     lines = []
     width = len(heads(table))
-    for row in table.rows:
+    for row, differences in zip(table.rows, difference_cells(table), strict=True):
         metrics = [format_estimate(metric, row.estimates.get(metric), table.spread) for metric in table.metrics]
+        metrics[1:1] = differences.values()
         counted = sum(run.is_usable for run in row.runs)
         lines.append([*map(printable, row.names), *metrics, str(counted), row.remark_in_words][:width])
     return lines
@@ -81,8 +88,11 @@ def as_csv(table: RunTable) -> str:
     has_auto_rule = any(row.auto_rules for row in table.rows)
     choice = " ".join(table.choice.sentences) if table.choice else ""
 
+    tested = table.metrics if table.reference else ()
+    differences = {metric: differences_from_reference(table, metric) for metric in tested}
+
     lines = []
-    for row in table.rows:
+    for place, row in enumerate(table.rows):
         # The cells must have the order of the header below. A row's runs may differ, so a cell joins their values.
         line: list[object] = [_join_distinct(labels_of[id(run)][key] for run in row.runs) for key in keys]
         for metric in table.metrics:
@@ -98,6 +108,8 @@ def as_csv(table: RunTable) -> str:
         line.append(with_other_warnings(caveats_of(row.runs, table.metrics), row.runs))
         for key in automatic_keys:
             line.append(_join_distinct(label_of(automatic_value(run, key)) for run in row.runs if run.begun))
+        for metric in tested:
+            line += _difference_numbers(differences[metric].get(place), factors[metric])
         lines.append(line)
 
     metric_heads = [f"{metric}{suffix}" for metric in table.metrics for suffix in ("", "_low", "_high")]
@@ -105,7 +117,16 @@ def as_csv(table: RunTable) -> str:
     if has_auto_rule:
         head.append("auto_rule")
     head += ["caveats", *automatic_keys]
+    head += [f"{metric}_{column}" for metric in tested for column in DIFFERENCE_COLUMNS]
     return delimited.as_csv(head, lines)
+
+
+def _difference_numbers(difference: Difference | None, factor: int) -> list[str]:
+    """Return the cells of the `DIFFERENCE_COLUMNS`."""
+    if difference is None:
+        return [""] * len(DIFFERENCE_COLUMNS)
+    in_units = [factor * number for number in (difference.mean, difference.low, difference.high)]
+    return ["" if isnan(number) else repr(number) for number in (*in_units, difference.p, difference.adjusted_p)]
 
 
 def _join_distinct(texts: Iterable[str]) -> str:

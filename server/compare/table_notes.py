@@ -12,14 +12,16 @@ from functools import partial
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
+from fedgen.server.compare.difference_texts import reference_notes
 from fedgen.server.compare.differences import UNSET, is_within
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import label_of, named_value, value_name
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
 from fedgen.server.compare.requested_settings import BOUND, RATE
-from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
+from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys, unshown_defaults
+from fedgen.server.compare.round_means import is_round_mean
 from fedgen.server.compare.run_warnings import describe_warnings
-from fedgen.server.compare.runs import Run
+from fedgen.server.compare.runs import Run, averaged_runs
 from fedgen.server.compare.shared_errors import without_cells
 from fedgen.server.compare.stated_parameters import ATTACK, COMPONENTS, PARTITION, stated_components
 from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
@@ -36,10 +38,10 @@ from fedgen.server.formatting import (
     upper_first,
 )
 from fedgen.server.store.privacy_guarantee import model_guarantee, total_epsilon
-from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import setting_in_words
 from fedgen.settings.predicates import is_gossip, uses_spsa
+from fedgen.tracking.record import TIMES
 
 MAX_REASONS = 5
 
@@ -60,6 +62,7 @@ def remarks(table: RunTable) -> list[str]:
 def table_notes(table: RunTable) -> list[str]:
     """Return the remarks besides the legend, the missing results and the warnings, which a page shows elsewhere."""
     return [
+        *reference_notes(table),
         *(table.choice.sentences if table.choice else ()),
         *component_notes(table),
         *attack_notes(table),
@@ -83,12 +86,34 @@ def legend_of(table: RunTable) -> str:
     sentences = [f"Metrics of the {which_round}{statistics}."]
     if table.target:
         sentences.append(f"Costs are those of first reaching the target, {table.target}.")
-    averaged = [in_words(metric) for metric in table.metrics if metric in TO_HONEST]
-    if averaged and table.at == "last":
-        sentences.append(f"The mean over the rounds is shown for {join_words(averaged)}.")
+    sentences += round_mean_notes(table)
     for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
         sentences.append(f"{upper_first(in_words(match[0]))} is the mean over the last {match['count']} evaluations.")
     return " ".join([*sentences, *describe_scoring(table.runs, table.metrics)])
+
+
+def round_mean_notes(table: RunTable) -> list[str]:
+    """Say which metrics are means over the rounds, and whether other runs may have lengthened the times among them."""
+    averaged = [metric for metric in table.metrics if is_round_mean(table.runs, metric)]
+    notes = []
+    if averaged and table.at == "last":
+        names = join_words(map(in_words, averaged))
+        notes.append(f"The mean over the rounds in which it is defined is shown for {names}.")
+    if any(metric not in row.estimates and averaged_runs(row.runs) for metric in averaged for row in table.rows):
+        notes.append("A dash means that a row's runs do not log that number.")
+    if any(metric in TIMES for metric in averaged):
+        notes.append(_describe_sharing(table))
+    return list(filter(None, notes))
+
+
+def _describe_sharing(table: RunTable) -> str:
+    rows = [row for row in table.rows if any(run.may_have_shared for run in row.runs)]
+    if not rows:
+        return ""
+    return (
+        f"In {name_rows(table, rows)} the times are from runs that may have shared the machine with others "
+        "(runs_at_once = 1 avoids that)."
+    )
 
 
 def component_notes(table: RunTable, keys: Sequence[str] = COMPONENTS) -> list[str]:
@@ -163,10 +188,11 @@ def auto_rule_notes(table: RunTable) -> list[str]:
 def automatic_value_notes(table: RunTable) -> list[str]:
     """State the derived values that no column shows: f, and any others that differ between the rows."""
     keys = dict.fromkeys([BOUND, *differing_automatic_keys(table.runs)])
+    unshown = unshown_defaults(table.runs)
     rows_by_value: dict[str, list[Row]] = {}
     for key in keys:
         for row in table.rows:
-            values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic)
+            values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic or key in unshown)
             if value := " or ".join(dict.fromkeys(filter(None, values))):
                 rows_by_value.setdefault(value, []).append(row)
     return [f"In {name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
@@ -277,7 +303,9 @@ def early_stop_notes(table: RunTable) -> list[str]:
 
 def direction_notes(table: RunTable) -> list[str]:
     """Name the metrics by which rows are ranked although their better direction is unknown."""
-    unknown = [in_words(metric) for metric in table.metrics if table.known_direction(metric) is None]
+    unknown = [
+        in_words(each) for each in table.metrics if table.is_ranked(each) and table.known_direction(each) is None
+    ]
     if not unknown or len(table.rows) < 2:
         return []
     return [f"Rankings assume that higher is better for {join_words(unknown)}, as lower_is_better is not declared."]

@@ -23,6 +23,7 @@ from fedgen.server.drawing.canvas import (
     TextLine,
     abbreviate,
     breadth,
+    wrap_name,
 )
 
 MOST_MARKS, MOST_NAMES = 7, 12
@@ -309,13 +310,16 @@ def legend_above(canvas: Canvas, keys: Sequence[LegendEntry], first: float = GAP
     """Draw a legend at `top`, from `first` on, in as many lines as it needs; returns where the plot may begin."""
     left = first
     line = 0
-    most = int((canvas.width - first - 34) / breadth("0"))
-    for key, name in zip(keys, abbreviate([key.name for key in keys], most), strict=True):
-        width = 23 + breadth(name) + 14
+    for key in keys:
+        name, *further_lines = wrap_name(key.name, canvas.width - first - 34)
+        width = canvas.width if further_lines else 23 + breadth(name) + 14
         if left > first and left + width > canvas.width:
             left = first
             line += 1
         _draw_key(canvas, key._replace(name=name), left, top + 11 + line * LINE_HEIGHT)
+        for words in further_lines:
+            line += 1
+            canvas.add(TextLine(left + 23, top + 15 + line * LINE_HEIGHT, words))
         left += width
     return top + (26 + line * LINE_HEIGHT if keys else 12)
 

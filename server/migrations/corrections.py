@@ -755,6 +755,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         _has_copies_in_drawn_test,
         is_kept=True,
     ),
+    Correction(
+        "attack_none",
+        "the declared attackers of the attack 'none' counted as attackers in honest_distance and the other diagnostics",
+        lambda run: get(run.config, "byzantine.clients") and name_of(get(run.config, "byzantine.attack")) == "none",
+    ),
 )
 """All corrections, oldest first."""
 

@@ -5,6 +5,9 @@ from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
@@ -25,6 +28,7 @@ from fedgen.server.formatting import (
     metric_label,
     without_warnings,
 )
+from fedgen.server.store.client_values import by_client
 from fedgen.server.store.file_names import ENVIRONMENT, REPORT, RESOLVED, RESULT, STUDY
 from fedgen.server.store.run_folder import resume_command
 from fedgen.server.store.stored_run import StoredRun, points_of
@@ -141,6 +145,10 @@ def curves_of(name: str | None, points: Mapping[str, Points]) -> str:
 
 class FolderReader(RunReader):
     """Reads results from run folders, and imports the drawing modules lazily."""
+
+    @unavailable_as_setting_error()
+    def by_client(self, folder: Path, name: str) -> NDArray[np.float64]:
+        return by_client(StoredRun(folder, strict=True), name)
 
     @unavailable_as_setting_error()
     def result(self, folder: Path) -> Result:

@@ -45,8 +45,8 @@ from fedgen.server.store.file_names import EXHIBITS
 from fedgen.server.store.report_items import spread_frames
 
 OWN_FIGURES = re.compile(
-    "(metric|weights|clients)-.*|accuracy|loss|domains|clients|trust|residual|partition|network|time|traffic|staleness"
-    "|honest-distance|honest-cosine"
+    "(metric|weights|clients|by-client)-.*|accuracy|loss|domains|clients|trust|residual|partition|network|time|traffic"
+    "|staleness|honest-distance|honest-cosine"
 )
 """File names of the figures that every report may have."""
 

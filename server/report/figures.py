@@ -34,6 +34,7 @@ from fedgen.server.formatting import (
     upper_first,
 )
 from fedgen.server.report.attack_outcome import exclusion_series
+from fedgen.server.report.client_maps import client_maps
 from fedgen.server.report.costs import CostOptions, cost_figures
 from fedgen.server.report.exhibits import draw_exhibit
 from fedgen.server.report.partition import draw_partition, partition_sentence
@@ -53,6 +54,7 @@ def _figures(run: RunFolder, costs: CostOptions) -> Iterator[Chart]:
         if run.other_outcomes or len(set(run.column("clients", "admitted"))) > 1:
             yield _clients_figure(run)
         yield from _trust_figures(run)
+        yield from client_maps(run)
         yield from _cost_figures(run)
         if ages := run.measured("gossip", ["staleness"]):
             buffered = run.setting("federation", "buffer")

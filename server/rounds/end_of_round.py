@@ -21,6 +21,7 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
+from fedgen.server.rounds.exchange.rule_events import check_reported_names
 from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.metrics.undefined_metrics import screen_metrics
 from fedgen.server.rounds.privacy_budget import charge_exchange, explain_overspending
@@ -115,6 +116,7 @@ def finish_round(
             is_evaluated = True
         record = replace(record, peers={name: values.tolist() for name, values in by_peer.items()})
     held_out_metrics = screen_metrics(session, held_out_metrics)  # drops undefined ones, and logs a divergence
+    check_reported_names(session.federation, record.aggregation, {*held_out_metrics, *result.metrics})
     stopwatch.lap("evaluate")
 
     # 3. The commit.

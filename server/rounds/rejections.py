@@ -77,6 +77,6 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:
-    if not federation.experiment.byzantine.clients:
+    if not federation.experiment.byzantine.has_attack:
         return True
     return not federation.participants.is_compromised(torch.tensor([event["client"]]), event["round"]).item()

@@ -16,9 +16,9 @@ from fedgen.custom.objects import HeldObject, PickledObject, absent, is_module, 
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.keys import drop, get, paths
-from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.server.store.own_sources import named_parts
 from fedgen.server.store.pickled_objects import dumps
+from fedgen.server.store.stored_experiments import resolved_experiment
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.result import Result
@@ -77,7 +77,7 @@ def _dumps_without_samples(run: StoredRun, value: object) -> bytes:
     stand_ins = remover.stand_ins(value, prepares_samples=_is_among(value, readers))
     is_model = _is_among(value, _named_objects(run.setting("model", "name")))
     if is_model and not is_module(value) and remover.refers_to_arrays(value):
-        module, *_ = build_with_seed(stored_experiment(run.config_text))
+        module, *_ = build_with_seed(resolved_experiment(run))
         if is_module(module):
             value, stand_ins = BuiltModel(module), remover.stand_ins(module)
     return pickle.dumps(WithoutSamples(dumps(value, stand_ins=stand_ins)))
@@ -88,7 +88,7 @@ def _load_samples(run: StoredRun) -> list[Any]:
     from fedgen.federation.samples import load_dataset
     from fedgen.lazy_samples import LazySamples
 
-    dataset = load_dataset(stored_experiment(run.config_text)).dataset
+    dataset = load_dataset(resolved_experiment(run)).dataset
     if dataset.kind == "custom" or isinstance(dataset.x, LazySamples):
         return []
     return [each for each in (dataset.x, dataset.y, dataset.test_x, dataset.test_y) if len(each)]
@@ -97,7 +97,7 @@ def _load_samples(run: StoredRun) -> list[Any]:
 def _read_dataset(run: StoredRun) -> Any:
     from fedgen.federation.data.reading import read_dataset
 
-    return read_dataset(stored_experiment(run.config_text))
+    return read_dataset(resolved_experiment(run))
 
 
 def _parts_of_samples(read_dataset: Callable[[], Any]) -> Iterator[Any]:

@@ -193,10 +193,42 @@ class CodeIdentity:
 
     def changes_to(self, other: CodeIdentity) -> CodeChanges:
         """Compare with a later record, or with that of another run."""
-        changes = self.changed_sources(other) | self.changed_variables(other) | self._changed_inputs(other)
+        before, after = self.as_imported_by(other), other.as_imported_by(self)
+        changes = before.changed_sources(after) | before.changed_variables(after) | self._changed_inputs(other)
         if other.parses_command_line and other.arguments != self.arguments:
             changes |= CodeChanges(unknown=frozenset({OTHER_COMMAND_LINE}))
         return changes
+
+    def as_imported_by(self, other: CodeIdentity) -> CodeIdentity:
+        """Give the record of a script the form that it has as a module, if the other record has imported its names."""
+        names = self._names_in_script - other._names_in_script
+        definitions, others = self.definitions or {}, other.definitions or {}
+        module = next((each for each in others if each not in self.files and names <= others[each].keys()), None)
+        if not names or module is None or MAIN_MODULE not in definitions:
+            return self
+
+        def in_module(hashes: Mapping[str, Any]) -> dict[str, Any]:
+            moved = {name: f"{module}.{name}" for name in hashes if f"{module}.{name}" in other.variables}
+            return {moved.get(name, name): value for name, value in hashes.items()}
+
+        def moved_to_module(by_module: Mapping[str, Any], entry: object) -> dict[str, Any]:
+            return {key: value for key, value in by_module.items() if key != MAIN_MODULE} | {module: entry}
+
+        # The statements that a module executes on import are not recorded for a script.
+        statements = definitions[MAIN_MODULE] | {EFFECTS: others[module].get(EFFECTS, "")}
+        return replace(
+            self,
+            files=moved_to_module(self.files, {**other.files[module], "sha256": ""}),
+            definitions=moved_to_module(definitions, statements),
+            assignments=moved_to_module(self.assignments, self.assignments.get(MAIN_MODULE, {})),
+            variables=in_module(self.variables),
+            portable_variables=in_module(self.portable_variables),
+            exact_variables=in_module(self.exact_variables),
+        )
+
+    @property
+    def _names_in_script(self) -> set[str]:
+        return set(self.files.get(MAIN_MODULE, {}).get("names", "").split())
 
     def other_versions(self, current: CodeIdentity) -> set[str]:
         """Describe the packages of the current code of which this run had another version."""

@@ -206,6 +206,7 @@ class StudyRunner:
         with RunPool(jobs, at_once, log_file, self._receive, sharing) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_run.experiment):
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
+            self._note_lone_runs(pending, are_alone=pool.at_once == 1 and not (sharing or self.options.is_divided))
             # The view may start a thread, so it begins after the processes.
             done_count = len(runs) - len(pending)
             self.view.begin(title, str(self.index.folder), len(runs), done_count, pool.at_once)
@@ -213,6 +214,14 @@ class StudyRunner:
                 pool.run(self.interrupt)
         if self._metric:
             self._metric.check()
+
+    def _note_lone_runs(self, pending: Sequence[PlannedRun], are_alone: bool) -> None:
+        """Record in the index which runs have the machine to themselves in all their rounds."""
+        names = {run.name for run in pending}
+        begun = {folder.name for folder in begun_folders(self.index)}
+        lone = {*self.index.lone_runs, *names - begun} if are_alone else {*self.index.lone_runs} - names
+        self.index = replace(self.index, lone_runs=tuple(sorted(lone)))
+        self._write_index()
 
     def _receive(self, message: RunMessage) -> None:
         """Show a message at once, unless it is a warning. Those are collected, as many runs may have the same."""

@@ -1,5 +1,6 @@
 """Every accepted setting survives being written to a file and read."""
 
+import re
 from enum import IntEnum
 
 import pytest
@@ -97,3 +98,15 @@ def test_a_run_with_none_gives_its_model_and_resumes(tiny, tmp_path):
     assert fedgen.resume(tmp_path / "run", rounds=experiment.federation.rounds + 1).state == "completed"
     with pytest.raises(SettingError, match=r"model\.momentum"):
         fedgen.resume(tmp_path / "run", experiment=experiment.replace(model={"momentum": 0.1}))
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("arguments", [{"momentum": None}, {"momentum": None, "rates": [None, {"a": None, "b": 1}]}])
+def test_a_run_whose_files_have_lost_their_none_opens_again(arguments, tiny, tmp_path):
+    experiment, folder = tiny().replace(model={"name": network, **arguments}), tmp_path / "run"
+    result = fedgen.run(experiment, folder)
+    for file in folder.glob("*.toml"):  # as version 0.12 wrote them
+        text = re.sub(r"(\w+ = \{__none__ = true\}|split_reading = 1)(\n|, )", "", file.read_text())
+        file.write_text(text.replace("{__none__ = true}", "None"))
+    assert result.model()[2].momentum is None
+    assert fedgen.resume(folder, rounds=experiment.federation.rounds + 1).model()[2].momentum is None

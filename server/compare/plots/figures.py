@@ -8,6 +8,7 @@ panels within one figure.
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from math import ceil
 from typing import NamedTuple
@@ -110,7 +111,7 @@ def heat_maps(table: RunTable, metric: str, axes: Sequence[Scale]) -> Iterator[C
         row_count, column_count = len({name for name, _ in grid}), len({column for _, column in grid})
         if column_count > 1 and len(grid) <= max(row_count, column_count):
             continue  # not a grid: one setting follows from the other, for example by validation
-        heat_map = build_heat_map(grid, metric, lower_is_better, down, across)
+        heat_map = build_heat_map(grid, metric, lower_is_better if table.is_ranked(metric) else None, down, across)
         note = "Mean over the seeds." if any(len(row.runs) > 1 for row in rows) else ""
         canvas, on_paper = (draw_heat_map(heat_map, worst_and_best, width) for width in (WIDTH, COLUMN))
         yield Chart(*name_chart(f"{metric}-map-{number}", caption, panel), canvas, note=note, on_paper=on_paper)
@@ -153,12 +154,19 @@ def _divide_panels(
 ) -> Iterator[tuple[Panel, dict[str, list[Row]]]]:
     """Group each panel's rows by line. One with more lines than colours is divided into parts, "1 to 5 of 10"."""
     for panel, rows in rows_by_panel.items():
-        lines = [*group_by(rows, lambda row: ", ".join(scale.named_value(row) for scale in line_scales)).items()]
+        lines = [*group_by(rows, partial(_name_line, line_scales)).items()]
         size = lines_per_figure(len(lines))
         for first in range(0, len(lines), size):
             part = dict(lines[first : first + size])
             suffix = f"{first + 1} to {first + len(part)} of {len(lines)}" if len(lines) > MAX_LINES else ""
             yield Panel(*(", ".join(filter(None, (text, suffix))) for text in panel)), part
+
+
+def _name_line(line_scales: Sequence[Scale], row: Row) -> str:
+    """Name a row in full by the components that it has, or else by those that it lacks."""
+    in_full = [replace(scale, words=scale.uncut_words) for scale in line_scales]
+    used = [scale.named_value(row) for scale in in_full if scale.of(row) != "none"]
+    return ", ".join(used or (f"no {scale.name}" for scale in in_full))
 
 
 def lines_per_figure(count: int) -> int:

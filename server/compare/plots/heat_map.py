@@ -1,6 +1,5 @@
 """Builds and draws one heat map, whose last column has the worst value of each row."""
 
-import re
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -11,7 +10,7 @@ from fedgen.server.compare.plots.scales import MAX_TEXT_LENGTH, Scale
 from fedgen.server.compare.runs import averaged_runs
 from fedgen.server.compare.table import Row
 from fedgen.server.compare.table_notes import states_in
-from fedgen.server.drawing.canvas import Canvas, TextLine, breadth
+from fedgen.server.drawing.canvas import PIECES, Canvas, TextLine, breadth, wrap_name
 from fedgen.server.drawing.plot import GAP, LINE_HEIGHT, Plot, PlotFrame, name_axis, room
 from fedgen.server.formatting import is_share
 
@@ -29,9 +28,6 @@ WORST_COLUMN_GAP = 5
 
 WORST = "worst"
 
-PIECES = re.compile(r"[^ _]*[ _]?")
-"""Splits a name into the pieces between which a line may break."""
-
 
 @dataclass(frozen=True)
 class HeatMap:
@@ -47,9 +43,12 @@ class HeatMap:
 
 
 def build_heat_map(
-    grid: Mapping[tuple[str, str], Row], metric: str, lower_is_better: bool, down: Scale, across: Scale
+    grid: Mapping[tuple[str, str], Row], metric: str, lower_is_better: bool | None, down: Scale, across: Scale
 ) -> HeatMap:
-    """Build a heat map from {(row, column): row}. A cell without a value makes its row's worst value a bound."""
+    """Build a heat map from {(row, column): row}. A cell without a value makes its row's worst value a bound.
+
+    If `lower_is_better` is None, no value is the worst.
+    """
     names = list(down.words.values())
     columns = list(dict.fromkeys(column for _, column in grid))
     factor = 100 if is_share(metric) else 1
@@ -63,7 +62,7 @@ def build_heat_map(
             unusable = [run for run in row.runs if not run.is_usable]
             words[place] = "no value" if averaged_runs(row.runs) else states_in(unusable)
     worst_at = len(columns)
-    if len(columns) > 1:
+    if len(columns) > 1 and lower_is_better is not None:
         worst = (np.fmax if lower_is_better else np.fmin).reduce(values, axis=1)
         is_bound = np.isnan(values).any(1) & ~np.isnan(worst)
         for number in np.flatnonzero(is_bound).tolist():
@@ -91,7 +90,7 @@ def draw_heat_map(heat_map: HeatMap, worst_and_best: tuple[float, float], width:
     widest = max(map(breadth, [*pieces, *numbers, *heat_map.words.values()]))
     separation = WORST_COLUMN_GAP if worst_at < columns else 0  # between the values and the worst of each row
     cell = max((width - left - separation) / columns, MIN_COLUMN_WIDTH, widest + 2 * GAP)
-    heads = [_wrap_name(column, cell - GAP) for column in heat_map.columns]
+    heads = [wrap_name(column, cell - GAP) for column in heat_map.columns]
     top = HEAD + LINE_HEIGHT * max(map(len, heads))
     canvas = Canvas(left + cell * columns + separation, top + ROW * len(heat_map.rows) + GAP)
     plot = Plot(canvas, PlotFrame(left, top, left + cell * columns, canvas.height - GAP), across, down)
@@ -116,15 +115,6 @@ def draw_heat_map(heat_map: HeatMap, worst_and_best: tuple[float, float], width:
         shift = separation / cell if column == worst_at else 0.0
         plot.text(column + shift, row, words, "muted" if np.isnan(value) else "ink")
     return canvas
-
-
-def _wrap_name(name: str, width: float) -> list[str]:
-    lines = [""]
-    for piece in PIECES.findall(name):
-        if lines[-1] and breadth((lines[-1] + piece).rstrip()) > width:
-            lines.append("")
-        lines[-1] += piece
-    return [line.rstrip() for line in lines]
 
 
 def _format_cell(value: float) -> str:

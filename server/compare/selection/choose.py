@@ -5,8 +5,10 @@ its best rate. With `select.rounds`, all candidates are compared after the study
 With `select.at`, they are compared by their *trials*, the runs at these values, and only the winners have other runs.
 """
 
+from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from math import isnan
 from statistics import fmean
 
 from fedgen.basics.data_classes import dataclass
@@ -180,6 +182,7 @@ def _truncated(run: Run, rounds: int) -> Run:
         return run
     points = {name: [(at, value) for at, value in curve if at < rounds] for name, curve in run.points.items()}
     last = {name: curve[-1][1] for name, curve in points.items() if curve}
+    kept = bisect_left(run.logged_rounds, rounds)
     means = {name: fmean(value for _, value in points[name]) for name in TO_HONEST if name in last}
     return replace(
         run,
@@ -188,6 +191,8 @@ def _truncated(run: Run, rounds: int) -> Run:
         message="",
         metrics=last | means,
         points=points,
+        logged={name: values[:kept] for name, values in run.logged.items() if not all(map(isnan, values[:kept]))},
+        logged_rounds=run.logged_rounds[:kept],
         evaluations=(*(at for at in run.evaluations if at < rounds - 1), rounds - 1),
         broken=frozenset(),
     )

@@ -1,12 +1,19 @@
 """Logs how the rule has weighed the updates, who has attacked, and whether these were more than the f tolerated."""
 
+import re
+from collections.abc import Collection
+
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.filtering import exclusion_scores
+from fedgen.aggregation.custom_rule import FunctionRule
+from fedgen.aggregation.filtering import EXCLUDED, exclusion_scores
+from fedgen.aggregation.reported_numbers import OF_EVERY_RULE, group_means, name_collision
 from fedgen.basics.json_types import Json
 from fedgen.clients.gossip.merge_diagnostics import measure_trust
 from fedgen.contracts import Aggregation
+from fedgen.evaluation.metric_names import MetricName
+from fedgen.federation import Federation
 from fedgen.federation.defaults.byzantine_bound import byzantine_exposure
 from fedgen.federation.notes.bound_notes import exceeds_bound, is_f_relevant
 from fedgen.network.topology.graph import Matrix
@@ -52,14 +59,16 @@ def log_if_inboxes_exceed_f(session: Session, inbox_weights: Matrix, senders: Ar
 def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregation | None) -> dict[str, float]:
     """Log the coefficient that the rule gave to each update (`Aggregation.trust`), and the rule's diagnostics.
 
-    Return a summary for the round's record: the scalar diagnostics, the mean coefficients of honest and of Byzantine
-    clients relative to an equal share, and how well the rule's exclusions match the attackers.
+    Return a summary for the round's record: the scalar diagnostics, the means of the others and of the coefficients
+    (relative to an equal share) over honest and Byzantine clients, and how well the exclusions match the attackers.
     """
     if aggregation is None or session.federation.rule.linear:  # a weighted mean decides nothing
         return {}
     if aggregation.trust is None and not aggregation.diagnostics.all:
         return {}
-    details: dict[str, Json] = {name: value.tolist() for name, value in aggregation.diagnostics.all.items()}
+    withheld = _withheld_vectors(session.federation, aggregation)
+    diagnostics = aggregation.diagnostics.all.items()
+    details: dict[str, Json] = {name: value.tolist() for name, value in diagnostics if name not in withheld}
     if aggregation.trust is not None:
         # The log has six significant digits.
         details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.trust.tolist()]
@@ -67,11 +76,31 @@ def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregatio
     return _summarise_decision(session, clients, aggregation)
 
 
+def _withheld_vectors(federation: Federation, aggregation: Aggregation) -> set[str]:
+    """Name the vectors of a rule function in a private run or one with sites, as they may describe a client's data."""
+    is_confidential = federation.run_info.private or federation.run_info.noisy_updates or federation.run_info.cross_silo
+    if not (is_confidential and isinstance(federation.inner_rule, FunctionRule)):
+        return set()
+    has_filter = any(wrapper.name == "rare_inputs" for wrapper in federation.experiment.aggregation.wrappers)
+    return aggregation.diagnostics.by_row.keys() - {EXCLUDED, *(["rarity"] if has_filter else [])}
+
+
+def check_reported_names(federation: Federation, numbers: Collection[str], metrics: Collection[str]) -> None:
+    """Raise FedgenError if a rule function has reported one of these `numbers` under the name of a metric."""
+    rule = federation.inner_rule
+    if not isinstance(rule, FunctionRule):
+        return
+    for logged_as in sorted(set(numbers) - OF_EVERY_RULE):
+        name = re.sub("^(honest|byzantine)_(mixed_)?", "", logged_as)
+        if name in metrics or MetricName.of(name).measure in ("loss", *federation.measures):
+            raise name_collision(rule.function.name, name, name)
+
+
 def _summarise_decision(session: Session, clients: Tensor, aggregation: Aggregation) -> dict[str, float]:
     is_byzantine = session.federation.byzantine_among(clients, session.run_state.round)
     summary = aggregation.diagnostics.scalars | measure_trust(is_byzantine, aggregation.trust)
-    has_attackers = bool(session.federation.experiment.byzantine.clients)
-    summary |= exclusion_scores(aggregation, is_byzantine, has_attackers)
+    summary |= exclusion_scores(aggregation, is_byzantine, session.federation.experiment.byzantine.has_attack)
+    summary |= group_means(aggregation.diagnostics.by_row, is_byzantine)
     if session.federation.run_info.cross_silo:  # nobody knows which sites are honest
         summary.pop("false_exclusion_rate", None)
     return {name: float(value) for name, value in summary.items()}

@@ -61,7 +61,7 @@ def _honest_senders(federation: Federation, event: Table, only_filter: bool) -> 
     names: list[object] = event.get("names") or clients
     compromised = federation.participants.is_compromised(torch.tensor(clients), event["round"]).tolist()
     for place, name in enumerate(map(str, names)):
-        if not compromised[place]:
+        if not (compromised[place] and federation.experiment.byzantine.has_attack):
             has_no_weight = any(event[key][place] == 0 for key in ("coefficients", "voice") if key in event)
             is_named = "excluded" in event and bool(event["excluded"][place])
             counts = not only_filter or ("rarity" in event and event["rarity"][place] > 1)

@@ -11,7 +11,6 @@ from fedgen.errors import ClientCountError, SettingError
 from fedgen.files.keys import paths
 from fedgen.files.shared.outages import exists
 from fedgen.migrations.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
-from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.derived_defaults import with_derived_as_begun
@@ -21,6 +20,8 @@ from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.moved_project import DATASET, PATH_IN_OBJECT, as_overrides, find_moves
+from fedgen.server.store.script_names import inverse, present_names, renamed, script_of
+from fedgen.server.store.stored_experiments import experiment_in
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.experiment import Experiment, written_by_user
 from fedgen.settings.parsing import parse_experiment
@@ -81,7 +82,8 @@ def changes_in(
     objects.prefer(given.objects)
     stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
-    first = stored_experiment(experiment_file.read_text(path), str(path)) if exists(path) else stored
+    script = script_of(recorded.environment)
+    first = experiment_in(experiment_file.read_text(path), str(path), script) if exists(path) else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
     given = with_derived_as_begun(given, first, StoredRun(recorded.folder))
@@ -90,6 +92,7 @@ def changes_in(
 
     # 2. Refer to each object as the run does, so that neither an earlier form of its reference nor other values in it
     # show up as a changed setting.
+    now = renamed(now, inverse(present_names(resolved, script, now)))
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
     stored_values, python = recorded.code.object_values or {}, other_python(recorded.environment)
     changed_objects = list(find_changed_objects(now, begun, stored_values, python))

@@ -18,7 +18,6 @@ from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get, put
 from fedgen.files.shared.outages import is_file
 from fedgen.migrations.apply_history import complete
-from fedgen.migrations.stored_toml import stored_experiment
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.migrations.code_pages import with_code_page
 from fedgen.server.migrations.corrections import dataset_as_begun
@@ -32,6 +31,7 @@ from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_m
 from fedgen.server.store import file_names
 from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.old_formats import reading_day_of
+from fedgen.server.store.stored_experiments import resolved_experiment
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
@@ -131,7 +131,7 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
     """Return a stored run's experiment with the planned paths, encoding and version of the reader."""
-    experiment = stored_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
+    experiment = resolved_experiment(stored)
     as_begun = complete(stored.config, imports=False)
     kept_keys = ("measure_targets", "outlier_reading", "scaling_reading", "split_reading")
     experiment = with_values(
