@@ -346,7 +346,7 @@ def _consecutive_ranges(numbers: Array) -> list[tuple[int, int]]:
     return [*zip(numbers[starts].tolist(), np.diff(starts, append=len(numbers)).tolist(), strict=True)]
 
 
-LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED", "when calling `cusolverDnCreate")
+LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED", "when calling `cusolverDnCreate(")
 """Substrings of the out-of-memory errors of CUDA, cuBLAS and cuDNN. cuSOLVER says only that it cannot start."""
 
 
