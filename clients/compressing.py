@@ -3,13 +3,12 @@
 Byzantine clients choose what they encode, but their messages pass through the same channel.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Columns
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, place_rows, rows_at

@@ -5,13 +5,12 @@ adds its plans; then each stripe of columns is completed on one node. The tasks 
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import (

@@ -11,7 +11,7 @@ import pickle
 import signal
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, Protocol
@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sample_loading import SampleRequest, Uncollated
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.objects import leaving_objects_out

@@ -6,6 +6,7 @@ tree. Otherwise the block keeps the single updates. A block has n clients, and a
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 from typing import ClassVar
 
@@ -13,7 +14,6 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import Admission, admit
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Broadcast
 from fedgen.federation.components import Components
 from fedgen.machine.device import to_device_of

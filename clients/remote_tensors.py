@@ -6,13 +6,13 @@ code which knows nothing of workers, such as a custom method, stays correct.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, ClassVar, Self
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host

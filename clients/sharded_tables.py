@@ -4,13 +4,13 @@ The functions here also take ordinary tensors. On a `Sharded` table they move no
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.remote_tensors import Fetch, Form, NodeTensor, Page, Remote, TensorRecipe, fetch_remote, portable
 from fedgen.errors import FedgenError
 from fedgen.federation.components import Components

@@ -1,11 +1,10 @@
 """Updates that clients compute on an earlier version of the model, and that an asynchronous server applies later."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, SentUpdates, compute_updates
 from fedgen.clients.remote_tensors import Fetch, Page
 from fedgen.contracts import Broadcast

@@ -7,7 +7,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import starmap
 from math import prod
@@ -20,7 +20,6 @@ from torch.utils._pytree import tree_map_only
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.ragged_rows import RaggedRows
 from fedgen.basics.sample_loading import SampleRequest, current_readers

@@ -1,7 +1,7 @@
 """Counter-based random numbers: (seed, purpose, round, client, position) gives the same number on any machine."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from zlib import crc32
 
 import numpy as np
@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST, to_without_waiting
 from fedgen.machine.native.library import library
 from fedgen.machine.philox import KEY_INCREMENTS, MULTIPLIERS, ROUNDS, WORD_MASK, generate_words

@@ -1,9 +1,8 @@
 """The part of `--check` that concerns a cluster: what travels, and what each node lacks."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.worker import WorkerSetup, WorkerStartup, introduction
 from fedgen.custom.objects import leaving_objects_out
 from fedgen.errors import FedgenError

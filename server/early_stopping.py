@@ -1,10 +1,9 @@
 """Chooses the best round, and the end of a run, by metrics with a declared direction, never by test samples."""
 
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.formatting import after_rounds, finite, format_count, human_metric

@@ -4,12 +4,13 @@ A peer's new model is own + share * aggregate. The aggregate combines the differ
 own, and the share is the total mixing weight of its neighbours.
 """
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, admission_of
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.merge_records import MergeInputs, Receivers, RejectedSenders, count_rejection
 from fedgen.clients.gossip.training import NORM, VALID_STATISTICS, Mail
 from fedgen.contracts import Columns

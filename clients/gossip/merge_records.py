@@ -5,11 +5,10 @@ There are N peers, k of which are the receivers of the block, and m messages. An
 """
 
 from collections.abc import Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.gossip.training import Mail, Messages
 from fedgen.clients.sharded_tables import select_rows

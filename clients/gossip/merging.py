@@ -19,7 +19,7 @@ its merge. On a complete graph of equal peers, that is the aggregate of a server
 """
 
 from collections.abc import Iterable
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -30,7 +30,6 @@ from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.inbox_batches import weigh_ahead, weighing_rule
 from fedgen.aggregation.reported_numbers import group_means
 from fedgen.aggregation.running_statistics import merge_batched
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import CENTRAL_NOISE_KEYS, RULE_KEYS, mark_used
 from fedgen.clients.compressing import public_or
 from fedgen.clients.gossip.inbox_attacks import attack_inboxes

@@ -6,14 +6,13 @@ rows there as pages: groups of consecutive rows, to which the coordinator holds 
 several blocks that a worker computes in one call.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, link_following_blocks
 from fedgen.clients.gossip.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport

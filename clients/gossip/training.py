@@ -6,14 +6,13 @@ A peer's *message* is its trained model. Its *observations* are values such as i
 for all receivers.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import Measurements, refused_statistics
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
 from fedgen.clients.client_failures import read_results, train_survivors

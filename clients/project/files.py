@@ -9,7 +9,7 @@ import re
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cache
 from hashlib import file_digest
 from pathlib import Path, PurePath
@@ -17,7 +17,6 @@ from pathlib import Path, PurePath
 import numpy as np
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.project.private_folder import has_private_folder, private_folder
 
 CONFIGURATION = (".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml")

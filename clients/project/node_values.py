@@ -5,11 +5,11 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path, PurePath
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.project.files import is_in_copy
 
 DEVICE = re.compile(r"(cpu|cuda|meta|mps|xpu)(:\d+)?")

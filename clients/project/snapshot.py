@@ -6,13 +6,12 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Note, Topic, WarningNote, send_to_logger
 from fedgen.clients.project import files
 from fedgen.clients.project.adoption import adopt_variables, forget_variables

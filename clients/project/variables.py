@@ -7,7 +7,7 @@ is then set in place, so that every name for its table sees it, and a member tha
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import reduce
 from inspect import isdatadescriptor, ismethoddescriptor, unwrap
@@ -15,7 +15,6 @@ from pathlib import PurePath
 from types import CellType, FunctionType
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.project.files import driver_path
 from fedgen.clients.project.imports import has_plain_loader
 from fedgen.clients.project.node_values import device_type_of

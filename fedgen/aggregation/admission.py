@@ -1,7 +1,7 @@
 """Admission: the checks that every row passes before any rule, including the plain mean, sees it."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -10,7 +10,6 @@ from torch import Tensor
 
 from fedgen.aggregation.running_statistics import apply_rule, statistics_of, without_statistics
 from fedgen.aggregation.side_channels import cap_weights
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
 from fedgen.machine.device import download, on_host, rows_at, to_device_of

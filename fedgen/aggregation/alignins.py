@@ -1,5 +1,6 @@
 """AlignIns, a defence against backdoors that inspects the direction of every update."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -10,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.filtering import clipped_mean, cosines, gram_with_model
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register

@@ -1,6 +1,6 @@
 """Admission for `fedgen.aggregate`. Its limit is relative, as the scale of the updates is unknown outside a run."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import torch
@@ -10,7 +10,6 @@ from fedgen.aggregation.admission import quorum
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.running_statistics import apply_rule
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, Rows, Rule
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors

@@ -1,5 +1,7 @@
 """Bulyan: repeated Krum, then the mean of the values nearest to the median."""
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -9,7 +11,6 @@ from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.meamed_phocas import AroundMedian
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register

@@ -1,10 +1,11 @@
 """CAF: down-weights updates along the direction of largest variance."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, centre_gram
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

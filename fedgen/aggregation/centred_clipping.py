@@ -1,6 +1,6 @@
 """Centred clipping: clips each update's difference from a centre to a radius."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 import numpy as np
@@ -11,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing, squared_distances
 from fedgen.aggregation.geometric_median import weiszfeld
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register

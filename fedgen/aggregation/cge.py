@@ -1,10 +1,11 @@
 """Comparative gradient elimination (CGE): drops the updates with the largest norms."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

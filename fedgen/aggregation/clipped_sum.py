@@ -1,10 +1,11 @@
 """CS+, which clips the neighbours' differences from a peer's model to a radius that follows them."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, diagonals
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

@@ -1,5 +1,6 @@
 """Delta-Sum: models before training are averaged, changes by training are summed."""
 
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, ClassVar
 
@@ -10,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.running_statistics import apply_rule
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import to_device_of

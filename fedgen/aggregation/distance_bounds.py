@@ -16,13 +16,13 @@ columns in all.  Both are taken 1.01 times, for the terms of second order and th
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import chain
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Rows
 from fedgen.machine.device import HOST
 from fedgen.machine.native.library import missing, products

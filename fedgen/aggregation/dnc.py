@@ -1,5 +1,6 @@
 """Divide and conquer (DnC): drops the outliers along the top singular vector."""
 
+from dataclasses import dataclass
 from math import ceil
 from typing import Annotated
 
@@ -8,7 +9,6 @@ from pydantic import Field
 
 from fedgen.aggregation.base import GramRule, Weighing, centred_by, equal_shares, squared_distances
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

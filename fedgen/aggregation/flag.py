@@ -9,6 +9,7 @@ The steps of the paper's algorithm 1:
 The rule weighs k sets of n updates at once, such as the inboxes of gossip peers.
 """
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -20,7 +21,6 @@ from fedgen.aggregation.flag_subspace import FittedSubspace, SubspaceFit
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Context
 from fedgen.parameters import Array

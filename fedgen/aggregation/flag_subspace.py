@@ -16,12 +16,12 @@ built: Y = X B, and B[n, m] follows from the eigenvectors of R^T K R. All arrays
 of updates are fitted at once.
 """
 
+from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
 
 from fedgen.aggregation.base import diagonals
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 
 EPSILON = 1e-7

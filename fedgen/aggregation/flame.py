@@ -1,5 +1,6 @@
 """FLAME, a defence against backdoors by clustering, clipping and noise."""
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
@@ -10,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.filtering import EXCLUDED, clipped_mean, clipped_shares, cosines, gram_with_model
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register

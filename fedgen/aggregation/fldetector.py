@@ -1,6 +1,7 @@
 """FLDetector, which removes clients whose updates are inconsistent with their own earlier ones."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, Literal
 
@@ -14,7 +15,6 @@ from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.median import median
 from fedgen.aggregation.running_statistics import Blank
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, Rows
 from fedgen.parameters import Array, Tensors
 from fedgen.registry import register

@@ -1,6 +1,6 @@
 """FLTrust: updates are weighted by their agreement with an update of the server."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import numpy as np
@@ -11,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register

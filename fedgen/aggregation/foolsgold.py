@@ -1,6 +1,7 @@
 """FoolsGold: clients with similar updates weigh less."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -12,7 +13,6 @@ from fedgen.aggregation.base import GramRule, Weighing, check_finite, finite_gra
 from fedgen.aggregation.fldetector import EveryNth
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, Columns, Context, GramWeights, Rows
 from fedgen.machine.device import on_host

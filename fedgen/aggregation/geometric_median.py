@@ -1,5 +1,6 @@
 """The geometric median, which minimises the sum of distances to the updates."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -7,7 +8,6 @@ from pydantic import Field
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, squared_distances
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
 
 import numpy as np
@@ -12,7 +12,6 @@ from fedgen.aggregation.admission import Decision
 from fedgen.aggregation.base import BatchedGramRule, Weighing, centre_gram, largest_variances
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.aggregation.variance_correction import VarianceCorrection
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, Rows, Rule
 from fedgen.custom.origin import is_custom
 from fedgen.machine.device import to_device_of

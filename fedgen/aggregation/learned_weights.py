@@ -1,6 +1,7 @@
 """A mean whose weights the server learns on a few samples of its own."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -11,7 +12,6 @@ from torch import Tensor
 from fedgen.aggregation.base import BaseRule, check_finite
 from fedgen.basics.arrays import first_by_key
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, ReportContext, Rows
 from fedgen.exhibits import ReportItem, Table
 from fedgen.machine.device import on_host

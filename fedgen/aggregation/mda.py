@@ -1,11 +1,12 @@
 """Minimum-diameter averaging (MDA): the mean of the subset of updates with the smallest diameter."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, squared_distances
 from fedgen.aggregation.vertex_cover import has_cover
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

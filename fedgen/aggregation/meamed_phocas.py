@@ -1,6 +1,7 @@
 """Means of the values nearest to a centre: MeaMed around the median, Phocas around the trimmed mean."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from torch import Tensor
 
@@ -8,7 +9,6 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.sorting import halfway, mean_of, middle, nearest_mean, reduce_sorted
 from fedgen.basics.arrays import Array
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 

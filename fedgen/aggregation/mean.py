@@ -1,5 +1,6 @@
 """The weighted mean, which is the rule of FedAvg."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
@@ -7,7 +8,6 @@ from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.custom.origin import is_custom
 from fedgen.machine.device import to_device_of

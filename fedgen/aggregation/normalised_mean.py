@@ -1,10 +1,11 @@
 """The mean of the normalised updates."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

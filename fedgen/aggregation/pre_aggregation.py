@@ -2,7 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -13,7 +13,6 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, RuleWrapper, Weighing, finite_gram, squared_distances
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows, Rule
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors

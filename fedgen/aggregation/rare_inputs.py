@@ -1,7 +1,7 @@
 """The rule wrapper `rare_inputs`, a filter against backdoors."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil, prod
 from typing import Annotated
@@ -14,7 +14,6 @@ from fedgen.aggregation.base import check_finite
 from fedgen.aggregation.excluding import ExcludingWrapper
 from fedgen.aggregation.input_moments import rarities
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule
 from fedgen.machine.device import on_host

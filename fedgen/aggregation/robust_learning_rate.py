@@ -1,5 +1,6 @@
 """The robust learning rate, a defence against backdoors by a vote on the sign of every coordinate."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 

@@ -1,9 +1,10 @@
 """Keeps reported weights and appended tensors from bypassing a robust rule."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Columns, Rows
 from fedgen.parameters import Layout
 from fedgen.rows import Only, inside

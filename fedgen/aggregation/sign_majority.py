@@ -1,5 +1,6 @@
 """Coordinate-wise majority vote on signs, as in signSGD."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 from pydantic import Field
@@ -7,7 +8,6 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 

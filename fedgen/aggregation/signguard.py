@@ -1,5 +1,6 @@
 """SignGuard, which filters updates by their norms and by the statistics of their signs."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -10,7 +11,6 @@ from torch import Tensor
 from fedgen.aggregation.base import BaseRule, check_finite
 from fedgen.aggregation.filtering import clipped_mean
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array

@@ -1,12 +1,12 @@
 """Count sketches of updates: short vectors that approximately preserve their inner products."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import ChunkFunction, Columns, Context, Rows
 from fedgen.machine.device import on_host
 from fedgen.rows import SLICE, chunk_gram

@@ -1,11 +1,12 @@
 """The coordinate-wise trimmed mean."""
 
+from dataclasses import dataclass
+
 from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.sorting import mean_of, reduce_sorted
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 

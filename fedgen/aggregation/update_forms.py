@@ -1,13 +1,13 @@
 """Converts the updates that `fedgen.aggregate` takes to rows, and a row back to the form of an update."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Layout, Tensors
 
 

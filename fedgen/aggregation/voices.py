@@ -1,5 +1,6 @@
 """The rule `voices`: a weighted geometric median in which colluding updates share one vote."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
@@ -9,7 +10,6 @@ from fedgen.aggregation.base import BatchedGramRule, Weighing, centred_by, diago
 from fedgen.aggregation.geometric_median import iteration_limit, weiszfeld
 from fedgen.aggregation.long_updates import ALIGNED, direction_offsets
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register

@@ -3,13 +3,13 @@
 A model is a flat row of d values. It has t weight tensors, which are its parameters with at least two dimensions.
 """
 
+from dataclasses import dataclass
 from math import prod
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Columns, Rows
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.network.topology.graph import Matrix, weighted_sums

@@ -1,5 +1,6 @@
 """A Little Is Enough: all Byzantine clients shift their update within the spread of the honest ones."""
 
+from dataclasses import dataclass
 from statistics import NormalDist
 from typing import Annotated, ClassVar
 
@@ -9,7 +10,6 @@ from fedgen.attacks.base import Replace
 from fedgen.attacks.omniscient import Along, Deviation, search_strength
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.errors import SettingError
 from fedgen.registry import register

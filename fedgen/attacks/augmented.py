@@ -1,6 +1,6 @@
 """Augmented data: benign workers that train on images warped by a nonlinear map."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
 from typing import Annotated, ClassVar, Literal
@@ -11,7 +11,6 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change

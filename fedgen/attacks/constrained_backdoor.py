@@ -1,5 +1,6 @@
 """A backdoor whose updates stay inside the spread of the honest ones, and do not resemble each other."""
 
+from dataclasses import dataclass
 from itertools import product
 from typing import Annotated, ClassVar
 
@@ -14,7 +15,6 @@ from fedgen.attacks.base import AttackerDraws, Replace, wide
 from fedgen.attacks.omniscient import candidate_aggregator
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.registry import register

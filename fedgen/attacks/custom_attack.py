@@ -1,7 +1,7 @@
 """An attack from a user's function of the honest updates."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar
 
@@ -11,7 +11,6 @@ from fedgen.attacks.base import BaseAttack, Distort, wide
 from fedgen.attacks.function_backdoor import build_backdoor_class, is_backdoor_function
 from fedgen.attacks.rule_trials import FixedRows, RuleTrials
 from fedgen.attacks.sample_function import SampleAttack, is_sample_function
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import AttackContext, Rows
 from fedgen.custom.callable_classes import adapt_class

@@ -1,5 +1,6 @@
 """A backdoor that is hidden under copies of honest updates."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

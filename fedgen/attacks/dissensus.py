@@ -1,5 +1,6 @@
 """Dissensus: Byzantine peers cancel the messages of honest neighbours, so that peers never reach consensus."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

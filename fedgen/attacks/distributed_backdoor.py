@@ -1,5 +1,6 @@
 """The distributed backdoor attack (DBA), in which no client trains on the whole trigger."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block
 from fedgen.contracts.samples import Making
 from fedgen.machine.device import HOST

@@ -1,5 +1,6 @@
 """An adaptive attack on defences that compare a client's successive updates."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -9,7 +10,6 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Distort, ToUpdates
 from fedgen.attacks.omniscient import Along, RowGeometry
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

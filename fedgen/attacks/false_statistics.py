@@ -1,5 +1,6 @@
 """False statistics: honest parameters with running means and variances that were never measured."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 from pydantic import Field
@@ -7,7 +8,6 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -1,5 +1,6 @@
 """Fang's directed-deviation attacks on Krum and on the trimmed mean."""
 
+from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, ClassVar
 
@@ -13,7 +14,6 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import AttackerDraws, BaseAttack, OnUpdates, Replace, ToUpdates
 from fedgen.attacks.omniscient import Along, MeanSign, RowGeometry, honest_mean
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

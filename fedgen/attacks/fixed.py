@@ -1,5 +1,6 @@
 """Attacks that send a constant or zero update."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -1,13 +1,13 @@
 """Flips the labels of custom samples that are pairs (x, y), where y is a class, a mask or several labels."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 
 VOID = 255

@@ -1,13 +1,13 @@
 """Attacks that send malformed messages."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from fedgen.attacks.base import BaseAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.registry import register
 from fedgen.wire import METADATA, Header, pack_message, unpack_message
 

@@ -1,5 +1,6 @@
 """Free riders, which do not train and send something that resembles an update."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -8,7 +9,6 @@ from torch import Tensor
 
 from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors

@@ -1,5 +1,6 @@
 """Attacks that send non-finite or huge values and invalid weights."""
 
+from dataclasses import dataclass
 from math import inf, nan
 from typing import Annotated, Literal
 
@@ -10,7 +11,6 @@ from torch import Tensor
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.fixed import Fill
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -1,5 +1,6 @@
 """An attack that spends the spread of the honest updates on the directions to which the loss is most sensitive."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -9,7 +10,6 @@ from fedgen.aggregation.running_statistics import Blank
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

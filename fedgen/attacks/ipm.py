@@ -1,5 +1,6 @@
 """Inner-product manipulation: all Byzantine clients push against the honest mean."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -8,7 +9,6 @@ from fedgen.attacks.base import Replace
 from fedgen.attacks.omniscient import Along, search_strength
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
 from fedgen.registry import register

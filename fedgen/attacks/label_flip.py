@@ -1,7 +1,7 @@
 """Label flip: honest training on wrong labels."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from pydantic import Field
@@ -10,7 +10,6 @@ from torch import Tensor
 from fedgen.attacks.base import BaseAttack
 from fedgen.attacks.flipped_pairs import Relabel, ReverseLabels
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.attack import find_class
 from fedgen.contracts.samples import MARK_POISONED, Change

@@ -1,5 +1,6 @@
 """Mimic: all Byzantine clients copy one honest client, so that its data weigh too much."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -10,7 +11,6 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import RowGeometry
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows, RunInfo
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors

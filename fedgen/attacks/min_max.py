@@ -1,6 +1,7 @@
 """The Min-Max and Min-Sum attacks, which stay within the spread of the honest updates."""
 
 from abc import abstractmethod
+from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, ClassVar, Literal
 
@@ -12,7 +13,6 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, Deviation, MeanSign, RowGeometry
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, ChunkFunction, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

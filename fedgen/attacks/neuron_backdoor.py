@@ -1,5 +1,6 @@
 """A backdoor in a single hidden unit, written against the rule `auto` behind `rare_inputs`."""
 
+from dataclasses import dataclass
 from functools import partial
 from math import prod
 from typing import Annotated, ClassVar
@@ -15,7 +16,6 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.omniscient import honest_mean
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.machine.device import on_host

@@ -1,8 +1,9 @@
 """No attack."""
 
+from dataclasses import dataclass
+
 from fedgen.attacks.base import BaseAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.registry import register
 
 

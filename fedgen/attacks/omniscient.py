@@ -1,7 +1,7 @@
 """Helpers for omniscient attacks, which optimise against a rule using inner products of the updates."""
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import count
 from math import exp, log, sqrt
@@ -14,7 +14,6 @@ from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.search import Search
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, ChunkFunction, Columns, Rows
 
 

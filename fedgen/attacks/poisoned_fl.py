@@ -1,5 +1,6 @@
 """PoisonedFL: an untargeted attack that pushes the model in the same random direction in every round."""
 
+from dataclasses import dataclass
 from math import sqrt
 from statistics import NormalDist
 from typing import Annotated, ClassVar
@@ -12,7 +13,6 @@ from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort, ToUpdates
 from fedgen.attacks.free_rider import FakeUpdate
 from fedgen.attacks.omniscient import Along
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register

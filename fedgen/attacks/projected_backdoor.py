@@ -1,5 +1,6 @@
 """Backdoors whose updates are projected: onto a ball (PGD), and onto rarely updated coordinates (Neurotoxin)."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
@@ -11,7 +12,6 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, ToUpdates
 from fedgen.attacks.omniscient import Along
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors

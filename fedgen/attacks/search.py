@@ -2,7 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import torch
@@ -11,7 +11,6 @@ from torch import Tensor
 
 from fedgen.aggregation.inbox_batches import batched_rule, group_alike, stack_in_batches
 from fedgen.attacks.base import BaseAttack
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors, canonical

@@ -1,13 +1,12 @@
 """Backdoor triggers that a real input can carry: a patch of an image, cells of a table's row, or words of a text."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling, channel_axis
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.language.token_format import lengths_of

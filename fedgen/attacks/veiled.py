@@ -1,5 +1,6 @@
 """A colluding attack in which each attacker hides the common direction behind its own noise."""
 
+from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, ClassVar
 
@@ -13,7 +14,6 @@ from fedgen.attacks.base import AttackerDraws, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.registry import register
 

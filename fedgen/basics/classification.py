@@ -1,8 +1,7 @@
 """A component's declaration of when sites accept it, and when a run with it has an epsilon."""
 
+from dataclasses import dataclass
 from typing import Literal
-
-from fedgen.basics.data_classes import dataclass
 
 Category = Literal["free", "robust", "simulation", "replacing", "omniscient"]
 

@@ -1,9 +1,8 @@
 """One line about each column of a table, as the terminal and the report show it."""
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import zip_longest
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

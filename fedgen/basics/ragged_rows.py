@@ -1,14 +1,12 @@
 """Rows of tokens that are stored without their padding, so that one long row does not widen all others."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

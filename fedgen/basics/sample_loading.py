@@ -7,9 +7,8 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
-
-from fedgen.basics.data_classes import dataclass
 
 THREAD_NAME = "fedgen-readers"
 """The name of the threads that serve readers in the training process. A fork of that process does not need them."""

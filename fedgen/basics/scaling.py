@@ -1,6 +1,7 @@
 """The scaling of a data set's samples for training, and its inverse."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -8,7 +9,6 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array, coarse
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.basics.reading_rules import ReadingRules
 

@@ -1,9 +1,8 @@
 """The result of a test that fedgen applies to a run: it holds, it fails, or it could not be tested."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Literal, NoReturn
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

@@ -1,11 +1,11 @@
 """What a model's outputs mean, and their conversion to the logits that built-in losses and metrics take."""
 
+from dataclasses import dataclass
 from typing import Literal
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import IGNORED, Targets
 
 Scale = Literal["logits", "log_probabilities", "probabilities"]

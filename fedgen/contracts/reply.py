@@ -9,11 +9,11 @@
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Literal
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Layout
 
 ReplyPartKind = Literal["update", "state", "statistic", "local"]

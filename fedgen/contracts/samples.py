@@ -1,13 +1,12 @@
 """The training samples of a block of clients, as indices into shared arrays."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import mark_used
 from fedgen.errors import FedgenError
 

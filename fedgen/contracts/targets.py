@@ -1,12 +1,11 @@
 """The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks."""
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.text_model import TextForm
 from fedgen.lazy_samples import map_chunks
 

@@ -1,9 +1,8 @@
 """What the readers of tokens need to know about the model of transformers that gets their samples."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Literal
-
-from fedgen.basics.data_classes import dataclass
 
 TextTask = Literal["texts", "tags", "masked_tokens", "next_tokens", "answers"]
 """What is predicted: classes or scores of whole texts, a tag for each token, the tokens behind an encoder's mask token,

@@ -1,9 +1,8 @@
 """The form of token sequences: their padding, their special tokens, and the tokens of further words."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

@@ -5,10 +5,10 @@ component's method (its *hook*) has returned, so the function carries the seed t
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.origin import is_custom
 from fedgen.custom.seeding import active_call, seeded
 

@@ -4,11 +4,11 @@ import io
 import pickle
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import dataclass
 from math import prod
 from types import FunctionType
 from typing import NoReturn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 
 LEFT_OUT = "a pickled result holds no samples, and your code reads them; define it in this process"

@@ -2,10 +2,9 @@
 
 import json
 import pickle
+from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
-
-from fedgen.basics.data_classes import dataclass
 
 SENT_ROWS_BYTES = 2_000_000_000
 """The largest data set whose rows are sent to nodes. They need the cache files of a larger one."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from itertools import count
 from typing import Any
@@ -24,7 +24,6 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators

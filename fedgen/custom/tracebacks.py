@@ -16,10 +16,10 @@ import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from traceback import TracebackException, walk_tb
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.sharing.masking import mask_text
 from fedgen.custom.bugs import IS_BUG, is_bug

@@ -2,11 +2,11 @@
 
 import json
 import re
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.archive import ADAPTER_WEIGHTS, read_weights, weights_file
 from fedgen.data.hub_models import settings_in
 from fedgen.errors import SettingError

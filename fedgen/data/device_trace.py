@@ -11,6 +11,7 @@ Its columns are any of `step_s`, `uplink_mbps`, `downlink_mbps`, `latency_s` and
 import re
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Literal
@@ -19,7 +20,6 @@ import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.delimited import IS_SAMPLE, NUMERIC, extract_table, rows_of
 from fedgen.files.numerals import READINGS, Mark, plain_characters

@@ -1,6 +1,7 @@
 """scikit-learn's handwritten digits: 1,797 images of 8 x 8, part of the installation, so it needs no network."""
 
 import gzip
+from dataclasses import dataclass
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -9,7 +10,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.errors import SettingError

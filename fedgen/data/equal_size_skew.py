@@ -1,12 +1,12 @@
 """Label skew per client: equal numbers of samples, with a separate class distribution for each client."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.partition import Labels, Partition, Shard, Shards
 from fedgen.registry import register

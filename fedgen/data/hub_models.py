@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import cache, partial
 from importlib import import_module, metadata
 from io import StringIO
@@ -17,7 +18,6 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError

@@ -1,5 +1,6 @@
 """The partitions of published experiments on embeddings: label skew of all clients, and domains with label skew."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -7,7 +8,6 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.partition import Labels, Ownership, Partition, Shards, fill

@@ -1,7 +1,7 @@
 """The preprocessing of inputs and the decoding of outputs that `preparation.json` stores."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from math import prod
 from pathlib import Path
@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset

@@ -1,11 +1,11 @@
 """Quantity skew: clients hold identically distributed samples in unequal numbers."""
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.partition import Partition, Shards, check_minimum, fill
 from fedgen.parameters import Array
 from fedgen.registry import register

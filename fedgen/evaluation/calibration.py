@@ -1,11 +1,11 @@
 """The expected calibration error."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import TargetKind
 from fedgen.evaluation.measure import Measure
 from fedgen.registry import register

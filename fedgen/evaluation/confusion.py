@@ -2,13 +2,13 @@
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import ceil
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import IGNORED, TargetKind, Targets
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure

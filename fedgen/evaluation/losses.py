@@ -1,13 +1,13 @@
 """Losses: outputs[b, ...] and targets[b, ...] -> one number a sample, [b]."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import IGNORED, TargetKind
 from fedgen.evaluation.measure import Measure, measure
 from fedgen.machine.device import HOST, constant, unrounded

@@ -1,11 +1,9 @@
 """Parses and formats the names of metrics, which files, observers and the command line use as text."""
 
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Literal, get_args
-
-from fedgen.basics.data_classes import dataclass
 
 SHORT = {
     "auc": "AUC", "cnn": "CNN", "dice": "Dice", "f1": "F1", "iou": "IoU", "kid": "KID", "knn": "k-NN",

@@ -1,12 +1,12 @@
 """Metrics that are means over samples, or functions of them: outputs[b, ...], targets[b, ...] -> [b]."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import IGNORED, TargetKind
 from fedgen.evaluation.losses import token_cross_entropy, tokens_of
 from fedgen.evaluation.measure import Measure, mean, measure

@@ -1,5 +1,6 @@
 """The area under the ROC curve."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
@@ -7,7 +8,6 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedgen.basics.auc import pairwise_wins
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import TargetKind
 from fedgen.evaluation.measure import Measure
 from fedgen.machine.device import on_host

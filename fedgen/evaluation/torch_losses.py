@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.basics.annotations import signature_of
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import Targets
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy

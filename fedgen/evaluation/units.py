@@ -4,10 +4,10 @@ Records and results keep the user's values. Code that shows metrics takes fracti
 """
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from math import isfinite
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.evaluation.metric_names import ATTACK_PREFIXES, SUCCESS_METRICS, MetricName
 
 IN_PER_CENT = "in_per_cent"

@@ -5,13 +5,12 @@ learned only from generated ones.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext, RunInfo

@@ -2,15 +2,13 @@
 
 import os
 from collections.abc import Hashable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from tempfile import TemporaryFile
 from typing import IO
 from weakref import finalize
 
 import numpy as np
 from numpy.typing import NDArray
-
-from fedgen.basics.data_classes import dataclass
 
 Bytes = NDArray[np.uint8]
 

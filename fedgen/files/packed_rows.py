@@ -1,9 +1,8 @@
 """Compact storage of table cells without a Python object each, whose memory would never be released."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import overload
-
-from fedgen.basics.data_classes import dataclass
 
 Row = tuple[int, list[str]]
 """A row's first line number and its cells."""

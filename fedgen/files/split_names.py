@@ -4,9 +4,8 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-
-from fedgen.basics.data_classes import dataclass
 
 SPLITS = {
     "train": "train(ing|val)?",

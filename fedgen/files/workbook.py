@@ -4,6 +4,7 @@ import re
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cache
 from importlib import import_module
@@ -13,7 +14,6 @@ from pathlib import Path
 from typing import IO, Any
 from zipfile import BadZipFile, ZipFile
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.files.delimited import LINE
 from fedgen.files.packed_rows import Row

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import product
 from math import prod
@@ -11,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.annotations import signature_of
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.torchscript import refuse_compiled

@@ -1,13 +1,12 @@
 """Generates more samples than are wanted, and keeps those that the clients' discriminators find most realistic."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Self
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.gan import Gan
 from fedgen.generative.module_tensors import load_into, measure_buffers
 from fedgen.models.tensor_kinds import measured_by, travelling

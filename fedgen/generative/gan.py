@@ -1,6 +1,7 @@
 """A generator and a discriminator as one module with alternating updates, and their layers."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -8,7 +9,6 @@ import torch
 from torch import Tensor, cat, nn
 from torch.nn.functional import conv2d, linear, normalize
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels

@@ -1,6 +1,6 @@
 """The model "gan": a generator and a discriminator from an experiment file."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
 from typing import Annotated, ClassVar, Literal
@@ -9,7 +9,6 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.custom.cuda_redirection import cuda_as_host

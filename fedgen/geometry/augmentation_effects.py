@@ -1,13 +1,13 @@
 """Measures the effect of augmentation on counts, distances and covariances, for the report."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import combinations_with_replacement
 from math import ceil
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.sampler import AugmentedSet
 from fedgen.geometry.shapes import shape_of
 from fedgen.geometry.statistics import Statistics, merge, statistics_of

@@ -13,12 +13,12 @@ and the size of the noise depends on the data.
 
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.frequencies import CosineBasis
 from fedgen.geometry.shapes import NEGLIGIBLE, Geometry, geometry_of
 from fedgen.geometry.statistics import Scatter, Statistics

@@ -9,10 +9,11 @@ to the means of K clients and C classes. The three effects have unknown variance
 clients do not differ, the variance of their effects vanishes, and the pool hardly changes.
 """
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.statistics import Scatter, Statistics
 
 ITERATIONS = 30

@@ -1,11 +1,10 @@
 """The discrete cosine transform of flattened images, in which natural images have nearly uncorrelated values."""
 
+from dataclasses import dataclass
 from math import pi, prod
 
 import torch
 from torch import Tensor
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """Linear heads in closed form, from pooled statistics alone: the same for every partition, with no rounds at all."""
 
+from dataclasses import dataclass
 from functools import reduce
 from typing import Literal
 
@@ -7,7 +8,6 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.statistics import Scatter, Statistics
 from fedgen.parameters import Layout
 

@@ -4,13 +4,13 @@ The shape of a class is its covariance. `fedgen.geometry.augmentation_effects` c
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import isfinite
 
 import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import format_count, human_bytes, human_count
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import ReportContext
 from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, Text
 from fedgen.geometry.augmentation_effects import COMPARED_CLASSES, AugmentationEffects

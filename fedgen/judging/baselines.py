@@ -3,12 +3,11 @@
 They are computed on the device of the samples. Their normal numbers and orders come from the host's generator.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.blur import blurred_geometry
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.statistics import Scatter, Statistics

@@ -4,6 +4,7 @@ They compute on the device of the samples, and start from the same weights and b
 """
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -11,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, one_hot
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.judging.cache import ResultCache
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.machine.products import linear

@@ -1,11 +1,11 @@
 """Tests for two faults of a generator: it copies training samples, or it has collapsed to a few samples."""
 
+from dataclasses import dataclass
 from math import prod, sqrt
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.verdict import Verdict
 from fedgen.judging.baselines import Neighbours

@@ -1,9 +1,10 @@
 """Distances between two sets of features: precision, recall, density, coverage, Frechet distance and KID."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.judging.classifiers import blocks
 
 ROUNDING = 1e-12

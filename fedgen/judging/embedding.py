@@ -1,10 +1,11 @@
 """The features of images in a pretrained or custom encoder, for distances between synthetic and real data."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling
 from fedgen.custom.analysis.variable_hashes import variables_read_by
 from fedgen.data.embedded.custom_encoder import embed, join_batches

@@ -6,14 +6,13 @@ audit runs both attacks, and reports the one with the higher AUC.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from math import sqrt
 
 import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict

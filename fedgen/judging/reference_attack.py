@@ -5,12 +5,12 @@ released mean towards itself, and has added variance along its own direction, co
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.geometry.blur import Spectrum
 from fedgen.geometry.frequencies import CosineBasis
 from fedgen.judging.baselines import Gaussians, fit_gaussians, leading_axes, sampled_statistics

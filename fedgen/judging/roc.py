@@ -1,12 +1,12 @@
 """The ROC curve of an attack's scores: its area and its true positive rate, with confidence bounds."""
 
+from dataclasses import dataclass
 from math import sqrt
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.auc import pairwise_wins
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.lazy_imports import special
 
 Scores = NDArray[np.float64]

@@ -21,11 +21,10 @@ import subprocess
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from math import ceil
 from pathlib import Path
-
-from fedgen.basics.data_classes import dataclass
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")

@@ -4,9 +4,8 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from math import ceil
-
-from fedgen.basics.data_classes import dataclass
 
 INHERITED = "FEDGEN_TASK_RESOURCES"
 """The variable that gives a task's child processes its CPUs and GPUs, such as "4,1"."""

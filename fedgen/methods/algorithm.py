@@ -5,12 +5,11 @@ travels as `Update.extras` to `Inbox.extras`. The server's state and message are
 checkpoints, buffered model versions and both transports need no special case.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.run_once import run_once
 from fedgen.basics.used_settings import OVERWRITTEN_AGGREGATE, mark_used
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update

@@ -1,12 +1,11 @@
 """Ditto: every client has a personal model, which stays near the global one."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.sgd import LocalSgd

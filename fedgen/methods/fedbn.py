@@ -1,9 +1,9 @@
 """FedBN: normalisation layers stay at each client, against feature shift."""
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import ClassVar
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.methods.personal import LocalPart
 from fedgen.models.tensor_kinds import norms_of
 from fedgen.registry import register

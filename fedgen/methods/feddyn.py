@@ -1,12 +1,11 @@
 """FedDyn: dynamic regularisation that aligns the clients' optima with the global one."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Traits, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors

@@ -1,12 +1,11 @@
 """FedNova: normalises updates by the number of local steps."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Traits, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors

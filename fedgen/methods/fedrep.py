@@ -1,13 +1,12 @@
 """FedRep: clients share the representation and keep their own classification heads."""
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Traits
 from fedgen.methods.personal import LocalPart
 from fedgen.registry import register

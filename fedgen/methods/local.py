@@ -1,12 +1,11 @@
 """The baseline without federation: every client trains alone."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Traits, Update
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.sgd import LocalSgd

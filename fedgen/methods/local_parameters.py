@@ -1,12 +1,11 @@
 """Keeps the trained parameters of `model.local_tensors` with each client, such as a recommender's user embeddings."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper

@@ -1,12 +1,11 @@
 """Worker momentum: clients send a moving average of their updates, whose low variance exposes attackers."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.registry import register

@@ -2,14 +2,13 @@
 
 from abc import abstractmethod
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors

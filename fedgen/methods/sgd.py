@@ -1,11 +1,11 @@
 """Local SGD: federated averaging (FedAvg) with a server, and gossip learning on a graph."""
 
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Method, RunInfo, Update, WeightedSum
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register

@@ -1,11 +1,11 @@
 """The base class of method wrappers, which forwards everything to the inner method."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.forwarding import forward_to_inner
 from fedgen.contracts import Block, Broadcast, Inbox, Method, Update
 from fedgen.parameters import Layout, Tensors

@@ -1,13 +1,13 @@
 """Encoders that learn from samples without labels."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Annotated, Protocol
 
 import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.embedded.embeddings import LearnedEncoder
 from fedgen.errors import SettingError
 from fedgen.registry import register

@@ -6,6 +6,7 @@
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
@@ -14,7 +15,6 @@ from torch.nn.functional import normalize
 from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Layout, Tensors
 
 MAX_OUTPUT_VALUES = 1 << 22

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import torch
@@ -10,7 +11,6 @@ from torch import Tensor, nn
 from torch.nn.functional import conv2d, embedding, linear
 from torch.nn.utils.parametrize import is_parametrized, register_parametrization, remove_parametrizations
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.models.hub.task_modules import Pretrained, inner_model
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last

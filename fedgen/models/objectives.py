@@ -1,12 +1,12 @@
 """Training objectives: one loss of the model's outputs, or several for networks trained in alternation."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import DeviceNoise

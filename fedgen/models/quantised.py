@@ -8,6 +8,7 @@ Source: T. Dettmers et al., QLoRA, arXiv 2305.14314 (2023), section 3.
 
 from collections import Counter
 from copy import copy
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -15,7 +16,6 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from torch.nn.utils.parametrize import is_parametrized, type_before_parametrizations
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.weight_copies import copy_quant_state, is_from_package
 from fedgen.data.hub_models import package
 from fedgen.models.frozen_cache import override_members

@@ -5,6 +5,7 @@ frozen one of zeros. `shift_calibration.py` finds the units.
 """
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NoReturn
 
 import torch
@@ -12,7 +13,6 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized, register_parametrization
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.errors import SettingError

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, ClassVar
 
@@ -9,7 +10,6 @@ from pydantic import Field
 from torch import nn
 from torch.nn.utils.parametrize import is_parametrized
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.models.frozen_cache import override_members, stay_in_evaluation
 from fedgen.models.hub.task_modules import Pretrained, with_wrapper_prefix

@@ -4,13 +4,13 @@ import gc
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.hub_models import is_planning
 from fedgen.errors import SettingError

@@ -1,12 +1,12 @@
 """Central differential privacy: a trusted server adds noise, which protects clients against all who see the model."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.machine.exact_noise import add_noise
 from fedgen.privacy.noise import normal_of

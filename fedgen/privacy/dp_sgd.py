@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, sqrt
 
@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.func import grad_and_value, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise, clipping_factors
 from fedgen.machine.random_generator import DeviceNoise, isolated_rng, seed_rng, system_uniform

@@ -1,11 +1,11 @@
 """Local differential privacy: each client adds noise, which protects it against everyone, including the server."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.machine.exact_noise import add_noise
 from fedgen.privacy.noise import normal_of

@@ -1,5 +1,6 @@
 """The sources of privacy noise, and the mechanisms behind `privacy.epsilon` and GGEUR's epsilon."""
 
+from dataclasses import dataclass
 from functools import cached_property
 from math import sqrt
 from typing import TYPE_CHECKING, ClassVar
@@ -7,7 +8,6 @@ from typing import TYPE_CHECKING, ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.machine.exact_noise import add_noise
 from fedgen.machine.random_generator import Words64, system_words

@@ -3,10 +3,10 @@
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice, name_of, name_with_wrappers
 from fedgen.settings.idle import SIMULATED, SettingValues

@@ -5,9 +5,9 @@ configuration. Settings that would make it another method are refused.
 """
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.basics.published_names import normalise
 from fedgen.files.keys import get, put

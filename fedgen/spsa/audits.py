@@ -1,8 +1,9 @@
 """Audits, in which all clients measure the same directions, so that those who disagree with the others stand out."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 
 AVERAGED_AUDITS = 32

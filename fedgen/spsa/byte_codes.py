@@ -5,12 +5,12 @@ level from the numbers of earlier steps, so it is never sent.
 """
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 
 LEVELS_PER_OCTAVE = 4

@@ -17,13 +17,12 @@ constants of both are empirical; docs/benchmarks/spsa.md compares them.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, field
+from dataclasses import asdict, dataclass, field
 from math import inf, sqrt
 from typing import Any
 
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.spsa.trained_parts import find_adapter_radius
 
 LARGEST_RATE = 0.1

@@ -9,6 +9,7 @@ To add eps times one direction of signs, for example, the table is [-eps, +eps].
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
@@ -20,7 +21,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST

@@ -4,14 +4,13 @@ It takes about 24 forward passes per batch, on the client's training samples. Th
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf, sqrt
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError

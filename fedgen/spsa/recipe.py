@@ -1,7 +1,7 @@
 """The settings that all SPSA clients share, and the directions that each measures."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import sqrt
 from statistics import NormalDist
 from typing import Literal
@@ -9,7 +9,6 @@ from typing import Literal
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.spsa.byte_codes import Code, SignCode
 from fedgen.spsa.default_rate import MeasuredRate, RateRevision

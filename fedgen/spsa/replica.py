@@ -7,6 +7,7 @@ A direction is generated from its id and a *stream step*: the step itself, or al
 
 import hashlib
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from math import floor, fsum, sqrt
 
@@ -14,7 +15,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
 from fedgen.spsa.audits import Trust

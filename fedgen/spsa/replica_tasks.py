@@ -13,14 +13,13 @@ Other methods have no probe, and their replicas have memory of their own.
 """
 
 from collections.abc import Callable
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.gpu_placement import ON_DEVICE
 from fedgen.contracts import Inbox

@@ -4,14 +4,13 @@ It measures each of a few directions twice: at the initial weights, and at sligh
 nearly the same both times, whereas the rounding errors are independent, so the difference shows the noise.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf, sqrt
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError

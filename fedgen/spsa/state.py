@@ -13,13 +13,12 @@ Besides the flat model [d] under "model", the state has:
 """
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors

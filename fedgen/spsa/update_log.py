@@ -12,13 +12,12 @@ A record without senders is a revision of the rate. It has the rate's fields in 
 import json
 import struct
 from collections.abc import Iterator
-from dataclasses import asdict, astuple, field
+from dataclasses import asdict, astuple, dataclass, field
 from math import ceil
 from zlib import crc32
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.parameters import Array
 from fedgen.spsa.byte_codes import CODES, Code

@@ -1,10 +1,9 @@
 """The grid on which SPSA keeps the weights, so that adding and removing a direction is exact on every machine."""
 
+from dataclasses import dataclass
 from math import frexp
 
 from torch import Tensor
-
-from fedgen.basics.data_classes import dataclass
 
 GRID_BITS = 23
 """The bits of a weight on the grid: one fewer than float32 has, so that a perturbed weight is exact too."""

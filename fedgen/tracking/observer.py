@@ -6,11 +6,10 @@ after its last checkpoint. Workers do not load observers, which may change betwe
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.tracking.record import Event, RoundRecord
 from fedgen.tracking.result import Result
 from fedgen.tracking.usage import ClusterUsage

@@ -1,14 +1,13 @@
 """The predictions of a trained model, as a table, a data frame or a file."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.table_file_format import PLAIN, FileForm, Format
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path

@@ -1,11 +1,11 @@
 """An observer that writes event files for TensorBoard."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.registry import register
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.result import Result

@@ -3,11 +3,10 @@
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, field
+from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from typing import ClassVar
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment

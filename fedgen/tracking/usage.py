@@ -1,11 +1,9 @@
 """Where the time of a run on Ray workers goes: the totals of each worker, and the time outside rounds."""
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from math import isfinite
 from typing import Any
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping
+from dataclasses import dataclass
 from io import BytesIO
 from math import inf
 from pathlib import Path
@@ -11,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.registry import register
 from fedgen.tracking.observer import Plan

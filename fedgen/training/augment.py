@@ -1,13 +1,13 @@
 """Data augmentation of training batches, and the random numbers that each sample of a batch gets."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling, channel_axis
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import is_custom

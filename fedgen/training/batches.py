@@ -1,6 +1,6 @@
 """Draws the minibatches of every client of a block as index arrays."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
 from typing import TYPE_CHECKING
@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Samples
 from fedgen.lazy_samples import reads_on_demand
 from fedgen.machine.device import HOST, on_host, to_device_of

@@ -1,13 +1,12 @@
 """The interface between the `Trainer` and its engines: an engine takes a `Task`, and returns `Trained`."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Protocol, runtime_checkable
 
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.contracts import Samples
 from fedgen.custom.origin import is_custom

@@ -1,6 +1,7 @@
 """`training.evaluate`: evaluation by a plain PyTorch test loop of the user's."""
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import cached_property
 from math import ceil, nan
 from typing import Any
@@ -8,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sample_loading import current_readers
 from fedgen.errors import FedgenError
 from fedgen.lazy_samples import LazySamples

@@ -4,6 +4,7 @@ Parameters are [k, *shape], with k = n, or 1 while all clients are equal. Tests 
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from math import prod
 from typing import Any, Protocol
 
@@ -11,7 +12,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.models.base.target_units import TrainedTargetUnits
 from fedgen.parameters import Array
 

@@ -1,14 +1,13 @@
 """Client optimisers: one in-place step for a whole block of rows, and the torch optimiser it must agree with."""
 
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Protocol, Self
 
 import torch
 from pydantic import Field, PlainSerializer, WithJsonSchema, WrapValidator
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.parameters import Tensors
 from fedgen.registry import register

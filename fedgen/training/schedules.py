@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from math import cos, inf, pi
 from typing import Annotated, Any, Protocol
@@ -9,7 +10,6 @@ from typing import Annotated, Any, Protocol
 from pydantic import Field
 from torch.optim.lr_scheduler import LRScheduler
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.arguments import CONVENTIONS, bind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError

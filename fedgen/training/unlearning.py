@@ -6,12 +6,12 @@ weighting of triggers and the margin are fedgen's own.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import channel_axis
 from fedgen.machine.random_generator import DeviceNoise, evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model

@@ -1,12 +1,11 @@
 """The learner of a run with custom code, which records the settings of [training] that the code uses."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import field, fields
+from dataclasses import dataclass, field, fields
 from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import ANY_EPOCHS, OPTIMIZER, MarksReads, mark_used
 from fedgen.contracts import Block
 from fedgen.models.objectives import LossTerm

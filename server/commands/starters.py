@@ -1,10 +1,9 @@
 """Short experiment files that are ready to run, one for each purpose: `fedgen init --for PURPOSE`."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-
-from fedgen.basics.data_classes import dataclass
 
 TEMPLATES = Path(__file__).parents[1] / "templates"
 PATIENTS = "patients.csv"

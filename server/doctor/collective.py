@@ -2,10 +2,10 @@
 
 import tempfile
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError, SettingError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, Tables, experiment_of
 from fedgen.server.doctor.trial_runs import quietly

@@ -10,12 +10,12 @@ import socket
 import stat
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Literal
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.files.folders import files_below

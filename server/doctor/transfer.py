@@ -3,13 +3,12 @@
 import os
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from time import sleep
 
 import torch
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings

@@ -7,10 +7,10 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, ROUNDS, experiment_of
 from fedgen.server.doctor.trial_runs import quietly

@@ -4,13 +4,12 @@ import io
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.drawing.canvas import FONT_SIZE, Canvas, Dots, Image, Path, TextLine, colour, inline, standalone
 from fedgen.server.formatting import printable
 

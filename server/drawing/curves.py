@@ -1,11 +1,11 @@
 """Curves, and amounts that are stacked, over the rounds or another axis."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.drawing.canvas import HEIGHT, WIDTH, Canvas, TextLine, colours_of
 from fedgen.server.drawing.plot import (
     BELOW,

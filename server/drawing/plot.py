@@ -1,7 +1,7 @@
 """A plot: a frame of a canvas with two axes, and what is drawn between them."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import ceil, floor, isclose, log, log10
 from sys import float_info
 from typing import NamedTuple
@@ -9,7 +9,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.exhibits import Pixels
 from fedgen.server.drawing.canvas import (
     FONT_SIZE,

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from copy import deepcopy
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.weight_copies import is_from_package
 from fedgen.data.hub_models import package, quiet

@@ -2,9 +2,9 @@
 
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.intake import InputReader
 from fedgen.data.embedded.embeddings import EncodedInputReader
 from fedgen.data.hub_models import COMMIT

@@ -1,5 +1,6 @@
 """Exports a prompted classifier as an ordinary language model of transformers, with its tokenizer."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -8,7 +9,6 @@ import torch
 from safetensors.torch import save
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.hub_models import quiet
 from fedgen.data.language.texts import Tokens
 from fedgen.models.hub.pretrained import from_folder

@@ -4,12 +4,12 @@ import ast
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from symtable import symtable
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.store.own_sources import global_names, statements_of
 
 FUTURE = "from __future__ import annotations\n"

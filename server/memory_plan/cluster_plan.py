@@ -5,11 +5,10 @@ eight blocks it sends one partial sum, and with the first seven it sends three.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import ceil
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.remote_tensors import Remote
 from fedgen.contracts import Broadcast

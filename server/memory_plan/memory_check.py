@@ -1,7 +1,8 @@
 """Refuses a run on one machine whose models cannot fit into its memory."""
 
+from dataclasses import dataclass
+
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.memory_plan.round_memory import assumed_broadcast

@@ -1,9 +1,10 @@
 """Counts the host memory of a model that the experiment holds as an object."""
 
+from dataclasses import dataclass
+
 from torch import nn
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom import objects
 from fedgen.federation import Federation
 

@@ -7,6 +7,7 @@ torch's CUDA allocator.
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
 from math import ceil, log, log2, prod, sqrt
@@ -14,7 +15,6 @@ from math import ceil, log, log2, prod, sqrt
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded_tables import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast

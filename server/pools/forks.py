@@ -14,10 +14,10 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from socket import socket
 from typing import Protocol
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sample_loading import THREAD_NAME
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import (

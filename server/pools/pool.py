@@ -3,13 +3,13 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from math import inf
 from time import monotonic
 from typing import Any, Protocol, overload
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.clients.worker import HEAP, compute_task
 from fedgen.errors import FedgenError

@@ -1,13 +1,12 @@
 """Rows that stay with the workers, cut into a few wide stripes of columns."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Self
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.gpu_placement import upload
 from fedgen.contracts import ChunkFunction, Columns

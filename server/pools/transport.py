@@ -1,13 +1,12 @@
 """The three ways in which large tensors move between workers: broadcasting, summing and transposing."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree
 from fedgen.clients.groups import StripeSums, Summation, add_on_node, add_stripe

@@ -7,10 +7,9 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from fedgen.basics.data_classes import dataclass
 
 
 @dataclass(frozen=True)

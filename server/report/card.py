@@ -1,6 +1,7 @@
 """A run as a small card of HTML, for notebooks: its state, the curve of its leading metric, its folder."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -8,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.evaluation.units import Units

@@ -4,11 +4,10 @@ import csv
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from math import inf
 
 from fedgen.basics.amounts import parse_float
-from fedgen.basics.data_classes import dataclass
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.formatting import clip_text, format_count, human_count, human_metric, leading_metric
 from fedgen.server.report.run_record import RunFolder, StoredPartition

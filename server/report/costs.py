@@ -2,8 +2,8 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import in_words, meant_by
 from fedgen.server.drawing.chart import Chart

@@ -3,14 +3,13 @@
 import base64
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from math import ceil, inf, isfinite
 from typing import Any
 
 import numpy as np
 
 from fedgen import exhibits
-from fedgen.basics.data_classes import dataclass
 from fedgen.exhibits import Curves, Heatmap, Images, Numbers, Points, ReportItem, Table, Text
 from fedgen.server.drawing.canvas import (
     CLASSES,

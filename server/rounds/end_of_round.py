@@ -10,12 +10,11 @@ This is also the one place that decides whether a round is the last. There are t
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.used_settings import mark_used
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox

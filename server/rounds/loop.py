@@ -8,13 +8,13 @@ nodes, and this process has only references to them.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from time import perf_counter
 from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.clients.sharded_tables import Sharded
 from fedgen.federation import Federation

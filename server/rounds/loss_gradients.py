@@ -1,9 +1,10 @@
 """Computes the loss gradients that a rule or an attack needs, as tasks of workers, which have the samples and GPUs."""
 
+from dataclasses import dataclass
+
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockClients
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation

@@ -6,13 +6,12 @@ On a cluster, a tensor of client state may be `Sharded`: it then only refers to 
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.sharded_tables import Sharded, as_sharded, select_rows, write_rows
 from fedgen.machine.device import HOST, on_host

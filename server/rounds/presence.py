@@ -14,11 +14,12 @@ the results of a run cover, are the honest members. For example, one peer goes t
     4       trains       4             a member
 """
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors

@@ -6,13 +6,12 @@ is repeated after a crash draws new noise, so each *attempt* is charged.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox, PrivacyCost
 from fedgen.custom.return_checks import check_return_type

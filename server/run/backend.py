@@ -3,10 +3,10 @@
 import os
 import sys
 from collections.abc import Mapping
+from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.machine.device import chosen_gpu, gpus

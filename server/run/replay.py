@@ -1,10 +1,10 @@
 """Rebuilds the model of a run, after any of its rounds, from the log of what its clients sent."""
 
+from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import check_new

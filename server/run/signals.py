@@ -12,12 +12,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.shared.outages import without_pauses_when
 from fedgen.machine.linux import end_with_parent, wait_for_child, wait_for_signal
 from fedgen.server.pools.forks import can_fork, forget_parents_processes

@@ -8,12 +8,11 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.basics.sharing.masking import mask_command_line
 from fedgen.custom.analysis.job_environment import describes_job

@@ -1,13 +1,12 @@
 """The cumulative costs of a run after each round, and the costs of reaching a target."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from math import isfinite
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.server.early_stopping import Points

@@ -8,11 +8,11 @@ change is allowed wherever all that was read is then compared with a run's hashe
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from glob import iglob
 from pathlib import Path
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get, paths
 from fedgen.files.shared.outages import exists, is_file, is_folder

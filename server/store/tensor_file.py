@@ -6,6 +6,7 @@ import struct
 import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from math import prod
 from pathlib import Path
 
@@ -14,7 +15,6 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import on_host
 from fedgen.parameters import ALIGNMENT_BYTES

@@ -6,10 +6,9 @@ study's `index`, which is stored as study.json, lists the names of all runs.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.files.reading_day import reading_day
 from fedgen.files.shared.ownership import check_owner, current_claims

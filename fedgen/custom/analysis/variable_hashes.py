@@ -12,14 +12,13 @@ import io
 import os
 import sys
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.analysis.bytecode import instructions_of
 from fedgen.custom.analysis.code_scan import CodeScan, qualified_name
 from fedgen.custom.analysis.fingerprint import Hasher, globals_read_by

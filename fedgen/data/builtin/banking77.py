@@ -1,5 +1,6 @@
 """Banking77: embeddings of customers' queries, 77 intents."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -7,7 +8,6 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.archive import read_embeddings, scale_to_norm
 from fedgen.data.dataset import Source

@@ -2,12 +2,12 @@
 
 import tarfile
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.archive import Arrays
 from fedgen.data.builtin.download import PublishedImages
 from fedgen.registry import register

@@ -1,8 +1,8 @@
 """Fashion-MNIST: 70,000 images of clothes of 28 x 28."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.builtin.download import IdxImages
 from fedgen.registry import register
 

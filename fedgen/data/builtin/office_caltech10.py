@@ -1,6 +1,7 @@
 """Office-Caltech-10: embeddings of images of ten things in four domains."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -8,7 +9,6 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.archive import read_embeddings, scale_to_norm
 from fedgen.data.dataset import Source

@@ -1,12 +1,12 @@
 """USPS: 9,298 digits of postcodes of 16 x 16."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.archive import Arrays
 from fedgen.data.builtin.download import PublishedImages, read_content
 from fedgen.parameters import Array

@@ -7,7 +7,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Protocol
@@ -18,7 +18,6 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.contracts.dataset import EmbeddingOrigin
 from fedgen.contracts.intake import InputReader, RawSamples

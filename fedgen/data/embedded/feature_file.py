@@ -1,5 +1,6 @@
 """A data set of precomputed features from an .npz file, with targets of any kind."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, cast
 
@@ -7,7 +8,6 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import KINDS, TargetKind

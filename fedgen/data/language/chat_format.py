@@ -7,11 +7,10 @@ A template gets a fixed date, so that a run has the same samples when it is resu
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.hub_models import settings_in
 from fedgen.data.language.conversations import Conversation, Message
 from fedgen.data.language.texts import PretrainedTokenizer

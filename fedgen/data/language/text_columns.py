@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from fedgen.basics.amounts import note_unused
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.client_files import DataFile, FileSplit
 from fedgen.data.language.text_files import SampleFacts, TextFiles, records_of

@@ -1,13 +1,13 @@
 """Sentence pairs as tokens, for tasks such as entailment and paraphrase detection."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.intake import RawSamples
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, require_input, row_numbers

@@ -1,14 +1,13 @@
 """Reads new samples for a classifier or tagger that was trained on tokens which the user has made."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.intake import RawSamples
 from fedgen.contracts.text_model import TextModel
 from fedgen.custom.device_transfer import to_host

@@ -1,5 +1,6 @@
 """Custom token sequences from an .npz file."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -7,7 +8,6 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED

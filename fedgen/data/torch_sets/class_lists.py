@@ -1,13 +1,13 @@
 """The class names that data sets declare. Like torchvision's ImageFolder, each numbers the classes that it has."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.class_labels import warn_of_unrelated_classes
 from fedgen.data.targets import VOID, Names

@@ -1,14 +1,13 @@
 """Finds and leaves out the samples of Hugging Face data sets whose `ClassLabel` is missing."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.records import is_hugging_face_dataset
 from fedgen.data.class_labels import MISSING_LABEL, check_labelled, warn_of_missing_labels

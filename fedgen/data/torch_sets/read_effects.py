@@ -2,16 +2,15 @@
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import chain
 from operator import is_
 from types import FunctionType, ModuleType
-from typing import Any
 from zlib import crc32
 
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.analysis.data_generators import MAX_LENGTH, reachable_from
 
 HASHED_BYTES = 1 << 20
@@ -43,7 +42,7 @@ class Snapshot:
 class _Globals:
     """The present values of the globals that a function names."""
 
-    function: Any  # a FunctionType, which mypy would take for a descriptor
+    function: FunctionType
 
     def __iter__(self) -> Iterator[object]:
         return map(self.function.__globals__.get, self.function.__code__.co_names)

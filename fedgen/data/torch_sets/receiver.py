@@ -1,11 +1,11 @@
 """What the reader of a user's data set asks about the user's module and loss, which receive its samples."""
 
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Protocol
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import TargetKind
 from fedgen.contracts.text_model import TextModel
 from fedgen.lazy_samples import ByteForm

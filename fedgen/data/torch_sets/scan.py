@@ -1,6 +1,7 @@
 """The one pass over a data set that checks every sample, and keeps the samples in memory if they fit."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 from zlib import adler32, crc32
 
@@ -9,7 +10,6 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.files.progress import count_sample, report_reading
 from fedgen.lazy_samples import SMALL_BYTES

@@ -10,7 +10,7 @@ They become the samples that the data sets `tokenised` and `chat` make, padded o
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain, compress
 from typing import Any, NamedTuple
@@ -21,7 +21,6 @@ from torch import Tensor
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.new_data import reads_new_data
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset

@@ -5,12 +5,11 @@ samples with a backdoor's trigger, which measure the attack's success. A *measur
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning

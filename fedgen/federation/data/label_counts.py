@@ -1,13 +1,13 @@
 """Counts the labels of each client, for the report on how the data is distributed."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew

@@ -1,9 +1,10 @@
 """Generated samples that take the place of a share of every client's samples (`data.synthetic`)."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.lazy_samples import append_samples
 from fedgen.streams import Streams
 

@@ -8,13 +8,13 @@ fedgen has not loaded such a model, so two things may not suit it:
 """
 
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.published_names import is_pretrained
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import Targets

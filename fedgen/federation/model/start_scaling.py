@@ -1,9 +1,10 @@
 """Rewrites the first and the last layer of `model.weights`, so that a run with another scaling starts as they do."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling, Scalings
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.archive import without_prefix

@@ -5,12 +5,12 @@ trained weights, which are subtracted here. Any other model is run on the CPU wh
 """
 
 from contextlib import nullcontext
+from dataclasses import dataclass
 from math import prod
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS

@@ -6,7 +6,7 @@ module without weights.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from math import ceil
 
@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.amounts import human_bytes, human_count
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Samples
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation

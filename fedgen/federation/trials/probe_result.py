@@ -7,9 +7,8 @@ Only one process probes, and records the findings in its model. `ProbeResult.of`
 """
 
 from collections.abc import Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
 from fedgen.evaluation.units import Units

@@ -8,11 +8,11 @@ A large pretrained model may be *weightless*: its tensors have shapes, but no va
 """
 
 import gc
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm

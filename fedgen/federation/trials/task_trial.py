@@ -10,13 +10,12 @@ If the samples are objects of the user's own, they are in the store `task.sample
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.device_transfer import criterion_on
 from fedgen.custom.tracebacks import format_exception

@@ -9,11 +9,10 @@ import platform
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from uuid import uuid4
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.files.shared.outages import exists, read_bytes
 

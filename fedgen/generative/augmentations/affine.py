@@ -1,5 +1,6 @@
 """Small rotations, changes of size, shears and shifts of images."""
 
+from dataclasses import dataclass
 from math import pi
 from typing import Annotated
 
@@ -8,7 +9,6 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import grid_sample
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape

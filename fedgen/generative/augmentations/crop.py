@@ -1,5 +1,6 @@
 """Random crops of padded images."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import torch
@@ -7,7 +8,6 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape

@@ -1,12 +1,12 @@
 """Random horizontal flips of images."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape

@@ -1,11 +1,11 @@
 """A user's function as an augmentation."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.generative.base import Shape
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators

@@ -1,12 +1,12 @@
 """Shifts of images by whole pixels."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.errors import SettingError
 from fedgen.generative.base import Augmentation, Shape

@@ -1,5 +1,6 @@
 """Convolutional generator and discriminator, for images whose sides halve as often as there are stages."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 from math import prod
 from typing import Annotated
@@ -7,7 +8,6 @@ from typing import Annotated
 from pydantic import Field
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator, conv_layer, linear_layer

@@ -1,5 +1,6 @@
 """A GAN for images whose generator starts from one Gaussian per class and learns only a residual."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated
 
@@ -8,7 +9,6 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import CHANNELS
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape

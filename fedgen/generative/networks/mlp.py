@@ -1,5 +1,6 @@
 """Fully connected generator and discriminator, for small samples of any shape."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 from math import prod
 from typing import Annotated
@@ -7,7 +8,6 @@ from typing import Annotated
 from pydantic import Field
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.base import GanNetworks, Shape
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator, linear_layer
 from fedgen.registry import register

@@ -1,12 +1,12 @@
 """The auxiliary classifier (AC-GAN): the discriminator also predicts the class."""
 
+from dataclasses import dataclass
 from typing import Annotated
 
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.base import Judged, Objective
 from fedgen.generative.objectives.unconditional import real_or_fake, taken_for_real
 from fedgen.registry import register

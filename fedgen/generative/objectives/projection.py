@@ -1,8 +1,9 @@
 """The projection discriminator: realness for a label is a learned direction in the features."""
 
+from dataclasses import dataclass
+
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.base import Judged, Objective
 from fedgen.generative.objectives.unconditional import real_or_fake, taken_for_real
 from fedgen.registry import register

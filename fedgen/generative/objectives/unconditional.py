@@ -1,11 +1,11 @@
 """The unconditional objective, whose discriminator ignores the labels."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from torch import Tensor, nn
 from torch.nn.functional import softplus
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.base import Judged, Objective
 from fedgen.machine.device import unrounded
 from fedgen.registry import register

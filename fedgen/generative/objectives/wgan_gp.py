@@ -1,13 +1,13 @@
 """The Wasserstein GAN with a gradient penalty (WGAN-GP)."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.generative.base import Judged, Objective
 from fedgen.machine.device import unrounded
 from fedgen.models.recurrent import twice_differentiable

@@ -2,12 +2,12 @@
 
 import ctypes
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.native.library import library, missing, scratch
 
 REASONS = {-1: "a batch names a sample that its client does not hold", -2: "a label is none of the classes"}

@@ -2,14 +2,13 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scalings
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug

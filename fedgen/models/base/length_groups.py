@@ -4,13 +4,13 @@ The groups follow from the batch and the kind of device alone. `padding_trial.py
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.language.texts import padding_mask
 from fedgen.machine.device import HOST, on_host

@@ -1,12 +1,12 @@
 """A small causal transformer, which predicts the next token."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.registry import register
 

@@ -1,8 +1,9 @@
 """LeNet-5, the small convolutional network of many papers on federated learning."""
 
+from dataclasses import dataclass
+
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.registry import register
 

@@ -1,5 +1,6 @@
 """The built-in models, for inputs of any shape."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 from math import prod
 from typing import Annotated, ClassVar, Literal, Protocol, runtime_checkable
@@ -7,7 +8,6 @@ from typing import Annotated, ClassVar, Literal, Protocol, runtime_checkable
 from pydantic import Field
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.registry import register
 

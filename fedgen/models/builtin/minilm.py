@@ -1,6 +1,7 @@
 """all-MiniLM-L6-v2 from the Hugging Face Hub: its tokenizer, and a classifier on its sentence embeddings."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -9,7 +10,6 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.hub_models import HubSnapshot
 from fedgen.errors import SettingError
 from fedgen.machine.random_generator import isolated_rng

@@ -2,13 +2,13 @@
 
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Literal
 
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.registry import register
 from fedgen.settings.idle import unless

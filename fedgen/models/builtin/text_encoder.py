@@ -1,6 +1,7 @@
 """all-MiniLM-L6-v2: sentences to 384 numbers."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -8,7 +9,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.embedded.embeddings import TruncatingEncoder
 from fedgen.data.embedded.encoder_device import encoded_batches, encoder_device
 from fedgen.data.language.texts import pad_tokens

@@ -1,7 +1,7 @@
 """Pretrained image encoders, and the preprocessing that pretrained image models expect."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
@@ -9,7 +9,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.basics.annotations import signature_of
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.embedded.embeddings import LearnedEncoder
 from fedgen.data.hub_models import HubSnapshot, Revision, display_name, settings_in
 from fedgen.errors import SettingError

@@ -1,12 +1,12 @@
 """Fine-tuning of a pretrained model."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import Targets
 from fedgen.data.hub_models import HubSnapshot, Revision

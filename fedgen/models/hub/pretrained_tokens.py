@@ -1,13 +1,13 @@
 """The tokens of any model of Hugging Face's transformers."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.hub_models import quiet, settings_in
 from fedgen.data.language.texts import PretrainedTokenizer
 from fedgen.models.hub.pretrained import filler, from_folder

@@ -1,6 +1,7 @@
 """A pretrained model that turns sentences into embeddings."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
 from typing import Annotated, Any
 
@@ -8,7 +9,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.embedded.embeddings import TruncatingEncoder
 from fedgen.data.embedded.encoder_device import encoded_batches, encoder_device
 from fedgen.data.hub_models import HubSnapshot, Revision, display_name, package, quiet

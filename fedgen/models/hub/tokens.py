@@ -1,6 +1,7 @@
 """The tokenizer of a pretrained model."""
 
-from fedgen.basics.data_classes import dataclass
+from dataclasses import dataclass
+
 from fedgen.data.hub_models import HubSnapshot, Revision
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.registry import register

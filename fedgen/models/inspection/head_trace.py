@@ -6,7 +6,7 @@ A normalisation layer or a PReLU counts as a part of the layer before it.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -15,7 +15,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.models.inspection.tracing import passes_gradients
 from fedgen.models.tensor_kinds import norms_of
 

@@ -1,7 +1,7 @@
 """The interface of compressors, and the packing of numbers into bytes."""
 
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Annotated, Any, ClassVar
 
@@ -11,7 +11,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST, on_host, to_without_waiting
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register

@@ -1,13 +1,12 @@
 """The channel, which encodes the rows of a block as messages and decodes them as their receiver does."""
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.reply import reply_parts
 from fedgen.custom.return_checks import check_return_type
 from fedgen.custom.tracebacks import format_exception

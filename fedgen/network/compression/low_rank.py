@@ -1,6 +1,6 @@
 """PowerSGD: low-rank approximation of the weight matrices of an update."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Annotated, ClassVar
 
@@ -9,7 +9,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.network.compression.base import Coding, Compressor, Feedback, as_floats, floats, split
 from fedgen.parameters import Tensors, canonical
 from fedgen.registry import register

@@ -1,5 +1,6 @@
 """Quantisation: every coordinate of an update is sent with few bits."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -9,7 +10,6 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.network.compression.base import (
     Coding,

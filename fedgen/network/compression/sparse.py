@@ -1,6 +1,6 @@
 """Sparsification: only some coordinates of an update are sent."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -9,7 +9,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST, on_host, place_rows, rows_at
 from fedgen.network.compression.base import (
     Coding,

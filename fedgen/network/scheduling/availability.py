@@ -1,10 +1,11 @@
 """The times at which simulated clients are online. They repeat with a period, such as a day."""
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.streams import Streams
 

@@ -1,13 +1,13 @@
 """The simulated devices of all clients: how long their work takes. `availability.py` says when they are online."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 
 from fedgen import registry
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.device_trace import KEY, PROPERTIES, DeviceTrace, out_of_range, read_trace
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate

@@ -1,12 +1,12 @@
 """Distributions from which each client draws a property of its device, such as its speed."""
 
+from dataclasses import dataclass
 from typing import Annotated, Protocol
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.registry import register
 

@@ -1,5 +1,6 @@
 """Oort: client selection by statistical utility and speed."""
 
+from dataclasses import dataclass
 from math import log
 from typing import Annotated, ClassVar
 
@@ -9,7 +10,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.network.scheduling.selection import Candidates, Selection
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -1,6 +1,7 @@
 """Client selection: its interface, and the schemes that keep no memory."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
 import numpy as np
@@ -10,7 +11,6 @@ from torch import Tensor
 
 from fedgen.basics.arrays import first_by_key
 from fedgen.basics.classification import Classification
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams

@@ -2,12 +2,12 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.lazy_imports import networkx as nx
 
 

@@ -1,13 +1,13 @@
 """A topology that the user gives in Python: a networkx graph, a mixing matrix, or a function of the round."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from inspect import isclass
 from typing import Any, ClassVar
 
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.objects import is_collection
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError

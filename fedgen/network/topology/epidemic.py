@@ -1,11 +1,11 @@
 """Epidemic: every round each peer contacts a few random peers."""
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 import numpy as np
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import Topology

@@ -1,10 +1,10 @@
 """Exponential graphs: directed, with diameter log2 N."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import Topology
 from fedgen.registry import register

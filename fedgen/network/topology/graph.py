@@ -1,7 +1,7 @@
 """A drawn graph as one sparse matrix, and the weights with which its peers mix what they receive."""
 
 import hashlib
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from numbers import Real
 from typing import Any, Literal, Protocol
@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, to_device_of
 from fedgen.machine.lazy_imports import csgraph, sparse

@@ -1,5 +1,6 @@
 """A graph from a file."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -7,7 +8,6 @@ import numpy as np
 from pydantic import Field
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.files.edge_lists import UNUSED_WEIGHTS_REMARK as UNUSED_WEIGHTS_REMARK
 from fedgen.files.edge_lists import Format, count_lines, read_edges

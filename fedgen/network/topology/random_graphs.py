@@ -1,12 +1,12 @@
 """Graphs that are drawn: k-regular, small world, scale-free, Erdos-Renyi; each may be resampled every few rounds."""
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Annotated
 
 import numpy as np
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import RandomTopology

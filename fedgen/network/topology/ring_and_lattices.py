@@ -1,10 +1,10 @@
 """Regular shapes: ring, line, star, torus, complete graph."""
 
+from dataclasses import dataclass
 from math import isqrt
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import Topology

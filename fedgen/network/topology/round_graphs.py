@@ -1,13 +1,12 @@
 """The graph and the mixing weights of each round."""
 
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.machine.lazy_imports import networkx as nx
 from fedgen.network.topology.base import RandomTopology, Topology

@@ -8,7 +8,7 @@ no evaluate messages, and discards changes to buffers that are not statistics.
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import cached_property
 from importlib import import_module
 from math import isfinite
@@ -18,7 +18,6 @@ import torch
 from pydantic import AfterValidator, Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.contracts.method import Traits

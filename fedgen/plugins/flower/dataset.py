@@ -1,10 +1,10 @@
 """The placeholder for the data that a Flower app loads itself."""
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.registry import register

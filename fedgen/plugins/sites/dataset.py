@@ -1,11 +1,11 @@
 """The placeholder data set of a cross-silo deployment, whose samples stay at the sites."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.errors import SettingError

@@ -1,7 +1,7 @@
 """The Adult census data set: income above 50,000 dollars in 1994."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -9,7 +9,6 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.data.archive import Arrays, read_user_arrays
 from fedgen.data.builtin.download import fetch, find_training_split, store

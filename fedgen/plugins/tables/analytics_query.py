@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
 from math import sqrt
@@ -13,7 +14,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Traits
 from fedgen.contracts.table import TableQuery

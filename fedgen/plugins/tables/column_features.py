@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import floor, isnan, nan
 from pathlib import Path
 
@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array, coarse
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import quoting_cells
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, nearest, suggest
 from fedgen.files.categories import parse_yes_no, reading

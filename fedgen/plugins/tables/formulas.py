@@ -2,13 +2,13 @@
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from itertools import product
 from math import prod
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.rules import between_backquotes, quote_column
 

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from operator import eq, ge, gt, le, lt, ne
 from typing import NoReturn
 
@@ -11,7 +12,6 @@ from numpy.typing import NDArray
 
 from fedgen.basics.amounts import parse_float
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.plugins.tables.hours import hours_of
 

@@ -1,7 +1,7 @@
 """The schema of a table: how its columns map to features, for reading and for writing samples."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import nan, sqrt
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.basics.notes import quoting_cells
 from fedgen.basics.table_file_format import PLAIN, FileForm

@@ -2,14 +2,13 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_records import to_json
 from fedgen.basics.json_types import Json
 from fedgen.basics.new_data import reading_new_data

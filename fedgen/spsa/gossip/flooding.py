@@ -13,13 +13,12 @@ Byzantine origin has signed both for the same step. A peer's relation to a messa
 - It has *applied* the messages that its weights contain. `Moves` take it from these to those that it counts.
 """
 
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from math import ceil
 
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array, Tensors
 
 PACKET_HEADER_BYTES = 4

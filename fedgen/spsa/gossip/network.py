@@ -4,13 +4,12 @@
 forwards, so that its neighbours drop them. An *equivocating* peer signs two conflicting messages for one step.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import ceil
 
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.network.topology.graph import Graph, list_edges

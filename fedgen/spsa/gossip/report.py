@@ -1,10 +1,11 @@
 """What a run of SPSA without a server reports at its end: the traffic of every link, and weights near the limit."""
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.notes import Topic
 from fedgen.exhibits import Table
 from fedgen.files.delimited import csv_lines

@@ -5,13 +5,12 @@ answers x without them: x W^T - lr sum_s (x x_s^T) g_s, small products in place 
 share the start row, x W^T is one product for all of them.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.lazy_samples import reads_on_demand
 from fedgen.models.model import Model
 from fedgen.parameters import Array, Tensors

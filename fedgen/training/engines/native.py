@@ -1,5 +1,6 @@
 """The native engine: all steps of a client of a multilayer perceptron in C, while its weights are in the cache."""
 
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
 
@@ -7,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Samples
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy

@@ -1,8 +1,9 @@
 """The planar engine, which keeps images channels-first for networks with GroupNorm."""
 
+from dataclasses import dataclass
+
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.models.model import Model
 from fedgen.registry import register
 from fedgen.training.engines.sequential import Sequential

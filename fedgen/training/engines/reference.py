@@ -1,11 +1,11 @@
 """The reference engine: one client after another, one torch module, torch's own optimiser."""
 
 from contextlib import nullcontext
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import weight_losses

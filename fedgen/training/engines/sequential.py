@@ -4,13 +4,13 @@ A model has one or more objectives, each with its own optimiser step per minibat
 The `Workspace` is the one module into which each client's model, a flat row, is loaded in turn.
 """
 
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.device import HOST, constant
 from fedgen.machine.fast_layers import fast_layers

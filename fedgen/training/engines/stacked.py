@@ -1,5 +1,6 @@
 """The stacked engine: every client of a block in one product a layer, with backward written by hand."""
 
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import ClassVar
 
@@ -7,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, LossTerm, TrainingObjective

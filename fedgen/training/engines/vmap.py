@@ -1,13 +1,13 @@
 """The vmap engine: one step of every client of the block at once, for any module that torch.func can vectorise."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import torch
 from torch import Tensor
 from torch.func import grad_and_value, vmap
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.seeding import is_seeded
 from fedgen.machine import device as machine
 from fedgen.machine.compilation import without_compilation

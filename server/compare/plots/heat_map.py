@@ -1,11 +1,11 @@
 """Builds and draws one heat map, whose last column has the worst value of each row."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.compare.plots.scales import MAX_TEXT_LENGTH, Scale
 from fedgen.server.compare.runs import averaged_runs
 from fedgen.server.compare.table import Row

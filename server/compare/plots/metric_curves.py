@@ -1,12 +1,11 @@
 """A metric by round, over runs that differ in nothing but their seed."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.compare.labels import named_value
 from fedgen.server.compare.runs import Run, averaged_runs, heads_in
 

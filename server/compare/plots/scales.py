@@ -7,10 +7,10 @@ requested for the rows and columns of heat maps.
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.server.compare.differences import UNSET, as_hashable, is_within
 from fedgen.server.compare.grouping import group_by, ranks_by_appearance
 from fedgen.server.compare.labels import LABEL, named_value, value_name

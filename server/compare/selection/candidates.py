@@ -2,10 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf, isclose
 from typing import Literal, NamedTuple
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.grouping import group_by

@@ -7,11 +7,10 @@ With `select.at`, they are compared by their *trials*, the runs at these values,
 
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import isnan
 from statistics import fmean
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, as_hashable, is_within

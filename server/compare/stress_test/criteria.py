@@ -5,10 +5,10 @@ against 90 %, and *backdoored* if the attack's success rate exceeds that on a cl
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 from statistics import fmean, stdev
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.verdict import Verdict
 from fedgen.evaluation.metric_names import in_words
 from fedgen.server.formatting import is_share

@@ -1,10 +1,9 @@
 """The result of a stress test: its scores, its conclusions, and its table and page."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.evaluation.metric_names import MetricName, in_words

@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError, PicklableException
 from fedgen.machine.device import has_lost_gpu
 from fedgen.server.pools.pool import WorkLost

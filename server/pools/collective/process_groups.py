@@ -9,7 +9,7 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import timedelta
 from ipaddress import ip_address
 from threading import Thread
@@ -19,7 +19,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, on_host
 from fedgen.server.pools.collective.group_failures import GroupBroken, RankFailure, breaking_group

@@ -2,10 +2,9 @@
 
 import hmac
 from collections.abc import Callable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.debugging import stop_on_quit
 from fedgen.basics.run_once import running_once_by
 from fedgen.clients.worker import Worker

@@ -5,6 +5,7 @@ All ranks make the same calls. Each computes its own items and receives all resu
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import count
 from time import monotonic
 from typing import Any, ClassVar, NamedTuple, cast
@@ -13,7 +14,6 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.basics.run_once import Collect, running_once_by
 from fedgen.basics.tree_sum import Subtree, TreeSum

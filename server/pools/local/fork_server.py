@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -19,7 +20,6 @@ from pkgutil import resolve_name
 from threading import RLock
 from typing import IO
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.objects import HeldObject
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import message_sockets

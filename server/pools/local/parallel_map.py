@@ -2,13 +2,12 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import field
+from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, cast
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sample_loading import Readers
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation

@@ -4,13 +4,12 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.worker import Worker
 from fedgen.custom.tracebacks import sendable

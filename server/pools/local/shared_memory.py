@@ -2,12 +2,12 @@
 
 import mmap
 import os
+from dataclasses import dataclass
 from weakref import WeakValueDictionary, finalize
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.device import HOST
 from fedgen.machine.linux import map_with_pages
 from fedgen.server.pools.local.shared_messages import LARGE, SharedMessage

@@ -11,7 +11,7 @@ bit, it sends nothing, and each worker adds for itself.
 from collections.abc import Collection, Mapping, Sequence, Sized
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import count
 from types import ModuleType
 from typing import Any
@@ -21,7 +21,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.sharded_tables import form_of
 from fedgen.machine.device import HOST

@@ -8,7 +8,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -20,7 +20,6 @@ import grpc
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, device_of, environment_for_gpu, gpus, on_host, use_gpu

@@ -3,14 +3,13 @@
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from time import process_time
 from types import ModuleType
 from typing import Any
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.worker import WorkerSetup

@@ -8,9 +8,9 @@ import os
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.project.imports import import_folder_of
 from fedgen.custom.origin import is_user_code
 

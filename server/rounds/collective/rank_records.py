@@ -7,12 +7,11 @@ Those of its tensors that are *sharded* have their rows spread over the ranks, i
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sample_loading import ReadingReport
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.remote_tensors import Form

@@ -13,13 +13,12 @@ On a cluster, sums, chunks and client state can stay on the nodes, and this proc
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, start_block, train_block

@@ -7,13 +7,12 @@ tolerate f Byzantine ones. If rejections leave too few for the configured `aggre
 taken to be the Byzantine ones, and the quorum has a lower f.
 """
 
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from torch import Tensor
 
 from fedgen.aggregation.admission import HonestMean, Quorum, decide
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.attacking import apply_attack, build_attack_context, find_honest_mean
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.reduction import reduction_of

@@ -4,10 +4,9 @@ A *row* is one client's update as a flat vector. The *quorum* says whether enoug
 method may let the rule combine *derived* rows in place of the received ones (`derived_rows.py`).
 """
 
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from fedgen.aggregation.admission import HonestMean, Quorum
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport, RootUpdate
 from fedgen.contracts import Aggregation, Inbox
 from fedgen.parameters import Tensors

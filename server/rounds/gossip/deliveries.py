@@ -1,8 +1,9 @@
 """The simulated network of synchronous gossip, which delivers a message in its round, in the next one, or never."""
 
+from dataclasses import dataclass
+
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.machine.lazy_imports import sparse
 from fedgen.network.topology.graph import Matrix, list_edges
 from fedgen.parameters import Array

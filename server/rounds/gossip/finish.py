@@ -5,12 +5,11 @@ network (`presence.py`). `rounds/end_of_round.py` has the steps that gossip shar
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.end_of_round import RoundResult, finish_round

@@ -1,9 +1,10 @@
 """Gossip messages that miss their round, and are merged in the next one. Checkpoints keep them in between."""
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.training import Messages
 from fedgen.machine.lazy_imports import sparse
 from fedgen.network.topology.graph import Matrix, entries, list_edges

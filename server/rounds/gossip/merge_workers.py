@@ -11,11 +11,11 @@ page per block, so each plan leaves 2 pages on the node. Large models have a pag
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.merge_records import (
     BlockInboxes,
     MergeInputs,

@@ -5,10 +5,11 @@ from that copy. An edge is *out of sync* if its receiver has missed a message, s
 message on such an edge is the whole, uncompressed model. Among N peers, an edge has the id receiver * N + sender.
 """
 
+from dataclasses import dataclass
+
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.gossip.trained_peers import PeersAfterTraining
 from fedgen.server.rounds.session import Session

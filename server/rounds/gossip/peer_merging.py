@@ -8,12 +8,11 @@ as some attacks are, and `memories` has a separate dictionary for each receiver.
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import with_leaves
 from fedgen.basics.used_settings import mark_used
 from fedgen.clients.gossip.merge_records import (

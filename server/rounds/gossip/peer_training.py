@@ -9,13 +9,12 @@ A *table* has one row for each of the N peers. On a cluster it only refers to *p
 *Observations* are values that every merge needs of a model, such as its norm. The blocks compute them once.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.gossip.training import Messages
 from fedgen.clients.sharded_tables import drop_unused_pages, write_rows

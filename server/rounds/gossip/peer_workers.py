@@ -15,12 +15,11 @@ The trained models take one of three ways into the table [N, d] of all peers:
 """
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.cohort import BlockReport, ExchangeInputs
 from fedgen.clients.gossip.peer_tasks import MODEL, PagedPeers, PeerTraining, TrainingPlan, train_on_worker

@@ -11,6 +11,7 @@ a `PeerStorage`. It keeps them as *tables*, tensors that are divided among the n
 """
 
 from collections import defaultdict
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -18,7 +19,6 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.clients.gossip.peer_tasks import MODEL
 from fedgen.clients.sharded_tables import replace_rows, select_rows

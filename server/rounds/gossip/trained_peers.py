@@ -5,12 +5,12 @@ neighbours hold. The simulation stores that copy once, in the sender's client st
 """
 
 from collections.abc import Collection
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.compressing import PUBLIC_COPY
 from fedgen.clients.gossip.training import Messages

@@ -1,11 +1,11 @@
 """Collects *exhibits*, the tables and plots that the method, rule, attack and metrics add to the report."""
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.contracts import Block, ReportContext
 from fedgen.custom.bugs import raise_unless_custom

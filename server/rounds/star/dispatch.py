@@ -7,13 +7,13 @@ A *flight* is one client's work, from the moment at which the server sends it th
 Names that end in `_s` are simulated seconds.
 """
 
+from dataclasses import dataclass
 from math import ceil, inf
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Broadcast
 from fedgen.federation.scheduling import resampled_by
 from fedgen.parameters import Array, Tensors

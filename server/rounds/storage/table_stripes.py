@@ -16,13 +16,12 @@ changes. `SlicedRows.map` only appends to the pending `functions`, which a worke
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.gossip.peer_tasks import MODEL
 from fedgen.clients.remote_tensors import Page

@@ -1,6 +1,7 @@
 """Checks that the generator and the weights that a run takes from earlier runs fit its data, and leak none of them."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -10,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import sample_hashes
 from fedgen.data.embedded.embeddings import EncodedInputReader

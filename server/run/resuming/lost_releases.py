@@ -6,13 +6,12 @@ ledger includes.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.privacy.ledger import Ledger, spent_of

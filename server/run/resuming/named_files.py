@@ -8,11 +8,11 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sharing import credentials
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.files.folders import data_folder

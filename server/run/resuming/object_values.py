@@ -7,11 +7,11 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from datetime import date
 from pathlib import PurePath
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.sharing import credentials
 from fedgen.custom import objects
 from fedgen.custom.analysis.object_graph import ValueGraph

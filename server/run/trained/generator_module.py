@@ -1,9 +1,10 @@
 """Returns the generator of a GAN as a torch module, and checks it against the samples that the run evaluates."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host

@@ -3,13 +3,13 @@
 Peers that have not reached a consensus can each be accurate, while the mean of their weights is no better than chance.
 """
 
+from dataclasses import dataclass
 from functools import partial
 from math import inf, isfinite
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.evaluate import measure_samples, state_of
 from fedgen.evaluation.measure import finish_metric
 from fedgen.evaluation.metric_names import MetricName

@@ -11,13 +11,13 @@ and the outputs of `result.model()` for raw inputs with those of the bare module
 reports that result, or else compares the saved model's loss on the whole test set with that of the last round.
 """
 
+from dataclasses import dataclass
 from math import isclose, isfinite
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import names_custom_code

@@ -1,13 +1,13 @@
 """Generates text for prompts with the model of a run."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.intake import SKIP, row_numbers
 from fedgen.data.language.chat_format import ChatFormat, Decoding
 from fedgen.data.language.conversations import Conversation

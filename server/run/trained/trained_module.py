@@ -1,13 +1,13 @@
 """Returns a model of a run as a torch module that takes raw inputs."""
 
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
 from torch import Tensor, nn
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom import objects
 from fedgen.custom.module_copy import snapshot
 from fedgen.data.embedded.custom_encoder import EncoderAndHead

@@ -4,12 +4,11 @@ Each run has a coordinating process on the *head*, the machine that runs the stu
 The number of concurrent runs is limited by the head's memory, the nodes' memory, and their CPUs or GPUs.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import ceil
 from types import ModuleType
 from typing import Any
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.federation import Federation
 from fedgen.federation.defaults.resolve_auto import resolve_device
 from fedgen.machine.linux import available_bytes

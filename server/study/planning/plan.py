@@ -10,9 +10,8 @@ import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.basics.sharing.masking import mask_settings
 from fedgen.errors import MOST_SHOWN, SettingError

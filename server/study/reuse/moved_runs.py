@@ -5,10 +5,9 @@ and executes its runs with the present ones.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.files.shared.outages import raise_if_unreadable
 from fedgen.server.run.resuming.code_changes import CurrentCode

@@ -5,12 +5,12 @@ cohort. The result's "mean" is the app's own strategy.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median_low
 from typing import Any
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings

@@ -5,10 +5,9 @@ A *case* is a pair (rule, attack), and has one run per seed.
 
 from collections.abc import Mapping
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.objects import rename_references

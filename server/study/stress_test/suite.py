@@ -1,11 +1,10 @@
 """The versioned suite of attacks of `fedgen stress`, and the types that describe a test."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Table
 from fedgen.data.hub_models import without_loading_large_models
 from fedgen.errors import SettingError

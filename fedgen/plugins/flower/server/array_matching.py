@@ -6,13 +6,13 @@ arrays that were zeros at first, bypass the attack and the rule, as do integers,
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from difflib import SequenceMatcher
 from math import prod
 
 import numpy as np
 from flwr.app import Message, RecordDict
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.plugins.flower import private
 from fedgen.plugins.flower.messages import arrays_of, decode_array, vectors_beside_arrays

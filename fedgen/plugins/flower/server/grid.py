@@ -5,6 +5,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
+from dataclasses import dataclass
 from itertools import count
 from time import monotonic, thread_time
 from typing import cast
@@ -12,7 +13,6 @@ from typing import cast
 from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation

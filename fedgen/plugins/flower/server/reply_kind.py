@@ -1,13 +1,13 @@
 """Finds out whether an app's replies are weights or changes, and whether its model is in their arrays at all."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import Literal
 
 import numpy as np
 from flwr.app import Array as SentArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.parameters import Array
 from fedgen.plugins.flower.messages import WEIGHTS, arrays_of, decode_array, metrics_of

@@ -6,7 +6,7 @@ Weights named `running_...` are running statistics; in a list of arrays, and as 
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import cast
 
@@ -16,7 +16,6 @@ from flwr.app import Array, Message
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, as_sent, decide
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context, find_honest_mean
 from fedgen.contracts import Context
 from fedgen.errors import SettingError

@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from time import perf_counter
 
@@ -11,7 +11,6 @@ import torch
 from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import lines
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
 from fedgen.data.hub_models import package
 from fedgen.errors import SettingError

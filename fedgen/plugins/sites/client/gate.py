@@ -1,7 +1,7 @@
 """Checks a run's requests against the accepted experiment, and the cost of their answers against the ledger."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import isfinite
 from typing import Any
@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport, ExchangeInputs, SentUpdates
 from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import Aggregation, Broadcast, Inbox, PrivacyCost

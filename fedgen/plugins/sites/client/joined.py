@@ -2,13 +2,12 @@
 
 import hashlib
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
 from fedgen.clients.evaluate import StateToEvaluate, measure_clients
 from fedgen.errors import FedgenError

@@ -4,11 +4,10 @@ import json
 import os
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.files.atomic import sync

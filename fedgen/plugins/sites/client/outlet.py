@@ -1,9 +1,8 @@
 """The only path by which results leave a site: everything computed from its rows is charged to the ledger here."""
 
 from collections.abc import Callable
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import PrivacyCost
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,6 @@ import torch
 from cryptography.hazmat.primitives.asymmetric import ec
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
 from fedgen.clients.gossip.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport
 from fedgen.clients.gossip.merging import choose_start_models, merge_peers

@@ -1,10 +1,10 @@
 """The allowlist of a site: which settings and components it accepts, by `fedgen.settings.allowlist`."""
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from fedgen import registry
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.toml_json import toml_value
 from fedgen.plugins.sites.client.site_file import AllowSection
 from fedgen.settings.allowlist import TABLE, Checker, PolicyRow, Values

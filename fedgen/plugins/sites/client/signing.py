@@ -6,6 +6,7 @@ site trusts it as it does in a TLS connection. A signature holds for one run on 
 
 import ipaddress
 import json
+from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
@@ -16,7 +17,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.plugins.sites.client.keys import read_certificate
 

@@ -5,7 +5,7 @@ import json
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
 from math import isfinite
@@ -18,7 +18,6 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.errors import FedgenError, PicklableException, SettingError, suggest

@@ -1,12 +1,12 @@
 """Gossip between sites. The server knows the graph and the message sizes, and relays models that it cannot read."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation

@@ -2,14 +2,13 @@
 
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from secrets import token_hex
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock
 from fedgen.clients.evaluate import StateToEvaluate

@@ -4,6 +4,7 @@ import datetime
 import re
 import shlex
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +16,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from pydantic import Field, model_validator
 from pydantic_core import PydanticUndefined
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.plugins.sites.client.keys import public_key, write_keys, write_private
 from fedgen.plugins.sites.client.signing import check_host, general_name

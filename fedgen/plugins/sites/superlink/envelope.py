@@ -10,11 +10,11 @@ import ssl
 import threading
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from secrets import token_hex
 
 import httpx
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.flower.versions import importing_flower
 from fedgen.plugins.sites.client.request import Answer
 from fedgen.version import __version__

@@ -1,8 +1,8 @@
 """Queries which sites a SuperLink knows and when they connected or left, without starting a run."""
 
+from dataclasses import dataclass
 from datetime import datetime
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.flower.versions import importing_flower
 from fedgen.plugins.sites.superlink.server_connection import connection_errors
 

@@ -1,6 +1,7 @@
 """The attacks on a run that aggregated the marginal counts of a table."""
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from math import sqrt
 
@@ -8,7 +9,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread

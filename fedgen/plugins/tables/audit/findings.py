@@ -1,13 +1,13 @@
 """The success rates of attacks in an audit, and whether they exceed random guessing."""
 
 from collections.abc import Collection, Hashable, Sequence
+from dataclasses import dataclass
 from math import hypot, log, sqrt
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.verdict import Verdict
 from fedgen.judging.roc import (
     DOUBT,

@@ -1,9 +1,10 @@
 """The members and non-members that an audit compares."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.duplicates import fingerprints
 from fedgen.errors import SettingError
 from fedgen.federation import Federation

@@ -1,6 +1,7 @@
 """Membership inference from the likelihood of a row under a generator, and from the counts behind it."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from math import sqrt
 
@@ -10,7 +11,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.judging.classifiers import nearest
 from fedgen.judging.roc import Scores
 from fedgen.parameters import Array

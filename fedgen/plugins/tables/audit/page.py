@@ -5,8 +5,8 @@ Opinion 05/2014 on anonymisation techniques (WP 216).
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.verdict import Verdict
 from fedgen.plugins.tables.audit.findings import Attack, AttackFinding, CanaryResult, Copies, MeasuredNoise
 from fedgen.plugins.tables.audit.membership_inference import NeighbouringDatasets

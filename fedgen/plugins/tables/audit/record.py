@@ -1,11 +1,10 @@
 """The result of an audit, as `fedgen.audit` returns it and audit.json stores it."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.files.local_path import anchoring

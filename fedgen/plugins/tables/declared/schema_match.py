@@ -1,9 +1,8 @@
 """Checks that the experiment and a schema file agree wherever both describe a column."""
 
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.files.table import CellTable, matching_name
 from fedgen.plugins.tables.column_features import with_gap_categories

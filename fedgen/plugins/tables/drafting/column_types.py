@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress, islice
 from math import ceil, log10
@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.column_summary import ColumnSummary
-from fedgen.basics.data_classes import dataclass
 from fedgen.data.round_ranges import round_bounds, shortest, years
 from fedgen.files.categories import EXACT, FEW, answers, most_categories, reading, spellings
 from fedgen.files.numerals import find_unusable_numbers

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.drafting.levels import Levels
 
 MIN_EXPECTED_VIOLATIONS = 20.0

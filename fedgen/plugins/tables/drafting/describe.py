@@ -1,10 +1,9 @@
 """Describes how a run would read a table, and drafts its schema (`fedgen describe`)."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedgen.basics.column_summary import ColumnSummary
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.files.numerals import Mark

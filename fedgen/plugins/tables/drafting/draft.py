@@ -1,7 +1,7 @@
 """The draft of a schema file for a table."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +9,6 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError, suggest
 from fedgen.files.categories import FEW, MIN_CATEGORY_ROWS
 from fedgen.files.numerals import Mark

@@ -1,13 +1,12 @@
 """Discovers formulas between numeric columns, such as `total = quantity * price` or `age = 2024 - birth_year`."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.columns import kind_of
 from fedgen.plugins.tables.dates import SINCE
 from fedgen.plugins.tables.drafting.column_types import ColumnFacts, Keys

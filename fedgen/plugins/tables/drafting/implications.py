@@ -5,10 +5,10 @@ A rule is suggested if all or nearly all rows obey it, although many would break
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.drafting.levels import Levels
 from fedgen.plugins.tables.rules import Condition, Implication
 

@@ -5,11 +5,11 @@ entries that the draft has for the column, such as its type and categories.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.categories import parse_yes_no
 from fedgen.files.categories import reading as normalise_name
 from fedgen.plugins.tables.column_features import OTHER

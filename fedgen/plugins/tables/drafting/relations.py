@@ -9,11 +9,11 @@ categories or few distinct numbers, or whether a number is zero.
 """
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import cast
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.declared.computed_columns import type_of
 from fedgen.plugins.tables.drafting.column_types import ColumnFacts, Keys
 from fedgen.plugins.tables.drafting.dependencies import find_dependencies

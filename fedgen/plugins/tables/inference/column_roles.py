@@ -2,11 +2,10 @@
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Literal
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import FEW, are_codes, most_categories

@@ -1,13 +1,13 @@
 """Tests whether the numbers of a row are the sums of other rows."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import repeat
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.delimited import NUMERIC
 from fedgen.files.numerals import DIGIT, Numerals
 from fedgen.files.table import CellTable

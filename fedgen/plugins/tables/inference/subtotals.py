@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from math import log10
@@ -11,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.data_classes import dataclass
 from fedgen.files.table import CellTable
 from fedgen.plugins.tables.inference.row_sums import (
     MAX_SUMMARIES,

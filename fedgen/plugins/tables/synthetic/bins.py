@@ -1,7 +1,7 @@
 """Merges intervals into bins with enough rows each, and counts pairs of bins."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
 from math import inf
@@ -9,7 +9,6 @@ from math import inf
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.synthetic.grid import Numbers, Whole
 from fedgen.plugins.tables.synthetic.sketch import Intervals
 

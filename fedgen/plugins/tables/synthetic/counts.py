@@ -1,14 +1,13 @@
 """The statistics from which a table generator is fitted: histograms of single columns, then pairwise counts."""
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import comb, isnan, sqrt
 
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.plugins.tables.schema import Column
 from fedgen.plugins.tables.synthetic.bins import Bins, Pairs

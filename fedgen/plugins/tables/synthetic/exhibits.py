@@ -1,12 +1,12 @@
 """The report items of a table generator: its columns beside the real ones, and the pairs that differ most."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from math import ceil, floor, log10
 
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts.method import EvalData
 from fedgen.data.round_ranges import round_bounds
 from fedgen.exhibits import Curve, Curves, Heatmap, ReportItem, Table, Text

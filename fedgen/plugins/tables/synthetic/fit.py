@@ -1,14 +1,13 @@
 """The mixture of independent columns that is fitted to noisy counts of pairs, and to sums of products of ranks."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import cos, pi
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.synthetic.bins import Pairs
 from fedgen.plugins.tables.synthetic.grid import Numbers
 from fedgen.plugins.tables.synthetic.parts import ColumnParts

@@ -1,12 +1,12 @@
 """Discretises the values of a column to integers, for counting and sampling."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from math import floor
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.plugins.tables.cells import amounts, on_grid
 from fedgen.plugins.tables.columns import kind_of

@@ -1,11 +1,11 @@
 """Finds and describes the pairwise relations that a synthetic table has lost."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from itertools import combinations
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.plugins.tables.synthetic.similarity import in_numbers, is_numeric, mean_square
 

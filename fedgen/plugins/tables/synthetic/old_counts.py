@@ -1,13 +1,12 @@
 """The counting procedures of earlier versions, kept so that their runs can be opened and resumed."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil, inf, log, nan
 
 import numpy as np
 import torch
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array, Tensors
 from fedgen.plugins.tables.schema import Schema
 from fedgen.plugins.tables.synthetic.bins import Bins

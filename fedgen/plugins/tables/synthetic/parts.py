@@ -1,11 +1,10 @@
 """Subdivides bins for sampling, and sets the target number of rows of each subdivision and group."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.synthetic.bins import Bins
 from fedgen.plugins.tables.synthetic.grid import Numbers, Whole
 from fedgen.plugins.tables.synthetic.shrinking import Margins

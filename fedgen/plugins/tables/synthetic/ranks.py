@@ -1,14 +1,13 @@
 """Sums of products of ranks, which measure the monotonic association of ordered columns."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array
 from fedgen.plugins.tables.synthetic.bins import Bins
 from fedgen.plugins.tables.synthetic.grid import Numbers, Whole

@@ -1,7 +1,7 @@
 """Samples rows from a mixture of product distributions."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil, floor
 from typing import TYPE_CHECKING, Self
@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.json_types import Json
 from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import TableSchema

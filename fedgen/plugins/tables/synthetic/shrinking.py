@@ -1,10 +1,10 @@
 """Shrinkage of noisy sums, so that the fit does not take noise for relations."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.plugins.tables.synthetic.bins import Pairs
 from fedgen.plugins.tables.synthetic.grid import Numbers
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from itertools import combinations
 from math import nan
 
@@ -10,7 +11,6 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError, suggest
 from fedgen.parameters import Array

@@ -1,14 +1,13 @@
 """Adaptive histograms of single columns, whose intervals are split where many rows lie."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf, isnan, log, nan
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.parameters import Array, Tensors
 from fedgen.plugins.tables.synthetic.grid import PARTS, Numbers, Whole, split
 

@@ -1,10 +1,10 @@
 """Layer chains, normalisations and activations with explicit backward passes, all tested against autograd."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.training.engines.backward.products import (

@@ -1,12 +1,12 @@
 """The turns of a GAN by explicit backward passes. Autograd handles only the objective and the augmentations."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.errors import SettingError
 from fedgen.generative.base import Judged
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator, Gan, closeness

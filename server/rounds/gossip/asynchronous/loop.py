@@ -12,13 +12,12 @@ A peer is *due* in the tick in which its training ends, and then sends its model
 - A *dropout* only loses the training that is due. That does not make it silent or absent.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.training import Messages
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation

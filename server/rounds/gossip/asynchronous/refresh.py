@@ -5,9 +5,10 @@ neighbours, and is *absent* until their answers have arrived. For example, a pee
 its refresh in tick 5. If the answers take two ticks, it is absent in ticks 3 to 6, and *has returned* in tick 7.
 """
 
+from dataclasses import dataclass
+
 import numpy as np
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.parameters import Array

@@ -9,10 +9,11 @@ A peer trains while its messages are transferred, but sends the next ones only a
 holds at most one batch of messages from each peer.
 """
 
+from dataclasses import dataclass
+
 import numpy as np
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.sharded_tables import Sharded, select_columns
 from fedgen.federation import Federation
 from fedgen.parameters import Array

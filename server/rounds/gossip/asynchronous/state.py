@@ -9,13 +9,12 @@ tick, `deliver` discards the waiting deliveries that are of no use, `find_full_i
 `remove_deliveries` removes these after the merge.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.data_classes import dataclass
 from fedgen.clients.gossip.training import Messages
 from fedgen.clients.remote_tensors import move_tensor
 from fedgen.clients.sharded_tables import Sharded, replace_rows
