@@ -6,8 +6,8 @@ All times are CPU milliseconds, including child processes. A measurement is a ne
 
 - The import is that of the modules of fedgen that the workload `built_in` loads, after all other packages.
 - The first run is that workload as a whole, with all imports but torch's. It shows work that an import has put off.
-- Each workload then runs with several seeds, as in a sweep or a test file. Its time runs from the creation of the
-  experiment to the result, less the rounds, and is the mean of all its runs but the first.
+- One fork then runs the workloads with several seeds, as a sweep or a test file does. Their times are those from the
+  creation of the experiment to the result, less the rounds. The first seed is not counted.
 """
 
 import argparse
@@ -18,14 +18,15 @@ import resource
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import chdir
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from io import StringIO
+from itertools import product
 from pathlib import Path
-from statistics import mean, median
+from statistics import median
 from typing import Any
 
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS="1")  # before torch is imported
@@ -76,15 +77,14 @@ WORKLOADS: dict[str, Tables] = {
     },
 }
 TINY = ("built_in", "own_model")
-RUNS = 4
-"""How often a fork runs each workload."""
 
 
 @dataclass(frozen=True)
 class Run:
     whole_ms: float
     outside_rounds_ms: float
-    hashes: tuple[str, str]
+    sha256: str
+    identity: str
 
 
 def cpu_ms() -> float:
@@ -109,19 +109,18 @@ def measure_run(name: str, seed: int) -> Run:
     experiment = Experiment(experiment={"seed": seed}, **tables)
     result = run(experiment, f"{name}-{seed}", observers=[clock])
     whole_ms = cpu_ms() - start
-    return Run(whole_ms, whole_ms - (clock.last - clock.first), (result.sha256, experiment.identity))
+    return Run(whole_ms, whole_ms - (clock.last - clock.first), result.sha256, experiment.identity)
 
 
 def is_own(module: str) -> bool:
     return module.partition(".")[0] == "fedgen"
 
 
-def measure_runs(names: Sequence[str]) -> tuple[Run, list[str], dict[str, list[Run]]]:
-    """Return the first run of this process, the modules that it has imported, and the later runs by workload."""
+def measure_first_run() -> tuple[float, list[str]]:
+    """Return the time of the first run of this process, and the modules that it has imported."""
     loaded = set(sys.modules)
-    first = measure_run("built_in", RUNS)
-    modules = [module for module in sys.modules if module not in loaded and sys.modules[module].__spec__]
-    return first, modules, {name: [measure_run(name, seed) for seed in range(RUNS)][1:] for name in names}
+    whole_ms = measure_run("built_in", 0).whole_ms
+    return whole_ms, [module for module in sys.modules if module not in loaded and sys.modules[module].__spec__]
 
 
 def measure_import(modules: Sequence[str]) -> float:
@@ -138,37 +137,50 @@ def measure_import(modules: Sequence[str]) -> float:
     return cpu_ms() - start
 
 
-def measure_here[T](checkout: Path, measure: Callable[[Sequence[str]], T], names: Sequence[str]) -> T:
+def enter(checkout: Path, folder: str) -> None:
     sys.path.insert(0, str(checkout))
     sys.stdout = sys.stderr = StringIO()  # the parent shows any exception
-    with tempfile.TemporaryDirectory() as folder, chdir(folder):
-        return measure(names)
+    os.chdir(folder)
 
 
-def in_fork[T](checkout: Path, measure: Callable[[Sequence[str]], T], names: Sequence[str]) -> T:
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
-        return pool.submit(measure_here, checkout, measure, names).result()
+@contextmanager
+def fork_for(checkout: Path) -> Iterator[Executor]:
+    """Yield a new fork that imports fedgen from this checkout, and works in a temporary folder."""
+    context = multiprocessing.get_context("fork")
+    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, context, enter, (checkout, folder)) as fork:
+        yield fork
 
 
-def measure_checkout(checkout: Path, names: Sequence[str]) -> tuple[dict[str, float], list[tuple[str, str]]]:
-    """Return the figure of each row of the table, and the hashes of the runs."""
-    first, modules, later = in_fork(checkout, measure_runs, names)
-    outside_ms = {f"`{name}`": mean(run.outside_rounds_ms for run in runs) for name, runs in later.items()}
-    figures = {
-        "modules of fedgen": sum(map(is_own, modules)),
-        "their import, ms": in_fork(checkout, measure_import, modules),
-        "first run, ms": first.whole_ms,
-        **{f"{name}, ms": each for name, each in outside_ms.items()},
-        "all workloads, ms": sum(outside_ms.values()),
-    }
-    return figures, [run.hashes for runs in later.values() for run in runs]
+def measure_start(checkout: Path) -> dict[str, float]:
+    with fork_for(checkout) as fork:
+        first_ms, modules = fork.submit(measure_first_run).result()
+    with fork_for(checkout) as fork:
+        import_ms = fork.submit(measure_import, modules).result()
+    return {"modules of fedgen": sum(map(is_own, modules)), "their import, ms": import_ms, "first run, ms": first_ms}
 
 
-def summarise(row: str, sides: Sequence[Sequence[Mapping[str, float]]]) -> list[str]:
-    """Return a row of the table: each side's median with its range, and the ratio of the medians."""
-    values = [[figures[row] for figures in side] for side in sides]
-    cells = [f"{median(each):,.0f} ({min(each):,.0f} to {max(each):,.0f})" for each in values]
-    return [row, *cells, *(f"{median(values[0]) / median(each):.2f}" for each in values[1:])]
+def measure_later_runs(checkouts: Sequence[Path], names: Sequence[str], repeats: int) -> list[list[dict[str, Run]]]:
+    """Return the runs by checkout, repeat and workload. The checkouts take turns, as a machine's speed may drift."""
+    runs: list[list[dict[str, Run]]] = [[{} for _ in range(1 + repeats)] for _ in checkouts]
+    with ExitStack() as stack:
+        forks = [stack.enter_context(fork_for(checkout)) for checkout in checkouts]
+        for seed, name in product(range(1 + repeats), names):
+            for fork, side in zip(forks, runs, strict=True):
+                side[seed][name] = fork.submit(measure_run, name, seed).result()
+    return [side[1:] for side in runs]
+
+
+def times_of(runs: Mapping[str, Run]) -> dict[str, float]:
+    times = {f"`{name}`, ms": run.outside_rounds_ms for name, run in runs.items()}
+    return {**times, "all workloads, ms": sum(times.values())}
+
+
+def summarise(sides: Sequence[Sequence[Mapping[str, float]]]) -> Iterator[list[str]]:
+    """Yield rows of the table: each side's median with its range, and the ratio of the medians."""
+    for row in sides[0][0]:
+        values = [[figures[row] for figures in side] for side in sides]
+        cells = [f"{median(each):,.0f} ({min(each):,.0f} to {max(each):,.0f})" for each in values]
+        yield [row, *cells, *(f"{median(values[0]) / median(each):.2f}" for each in values[1:])]
 
 
 def main() -> None:
@@ -185,13 +197,15 @@ def main() -> None:
     gc.freeze()  # or the collector of each fork would copy all pages
     print(header(" ".join(["python -m benchmarks.fixed_costs", *sys.argv[1:]]), ("torch", "numpy", "pydantic")))
     repeats = options.repeats or (1 if options.tiny else 5)
-    measured = [[measure_checkout(checkout, names) for checkout in checkouts] for _ in range(repeats)]
-    sides = [[figures for figures, _ in side] for side in zip(*measured, strict=True)]
-    columns = ["cost", "fedgen", *(["baseline", "ratio"] if options.baseline else [])]
-    print(f"\n{table(columns, [summarise(row, sides) for row in sides[0][0]])}")
+    starts = [[measure_start(checkout) for checkout in checkouts] for _ in range(repeats)]
+    runs = measure_later_runs(checkouts, names, repeats)
+    rows = [*summarise([*zip(*starts, strict=True)]), *summarise([[*map(times_of, side)] for side in runs])]
+    print(f"\n{table(['cost', 'fedgen', *(['baseline', 'ratio'] if options.baseline else [])], rows)}")
     if options.baseline:
-        (_, ours), (_, theirs) = measured[0]
-        print(f"\nThe baseline has {'the same' if ours == theirs else 'other'} hashes.")
+        ours, theirs = (side[0] for side in runs)
+        for kind in ("sha256", "identity"):
+            others = [name for name in names if getattr(ours[name], kind) != getattr(theirs[name], kind)]
+            print(f"\nWorkloads with another {kind} in the baseline: {', '.join(others) or 'none'}")
 
 
 if __name__ == "__main__":
