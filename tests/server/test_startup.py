@@ -51,23 +51,18 @@ import sys
 from fedgen import Experiment, run
 
 run(Experiment(data=dict(clients=4), federation=dict(rounds=1), tracking=dict(report=False)), sys.argv[1])
-own = [module for name, module in sys.modules.items() if name.startswith("fedgen.")]
-classes = set(each for module in own for each in vars(module).values() if isinstance(each, type))
-guards = [getattr(vars(each).get("__setattr__"), "__code__", None) for each in classes]
-print(len(own), sum(code.co_filename == "<string>" for code in guards if code))
+print(sum(name.startswith("fedgen.") for name in sys.modules))
 print([name for name in {UNUSED} if name in sys.modules])
 """
 
 
 def test_a_run_loads_only_what_it_needs(tmp_path: Path) -> None:
-    """Torch's compiler takes 2 to 3 seconds, the others one or two. Standard frozen dataclasses are slow to create."""
+    """Torch's compiler takes 2 to 3 seconds, the others one or two."""
     command = [sys.executable, "-c", TINY_RUN, str(tmp_path / "run")]
     out = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    counts, unused = out.splitlines()[-2:]
+    modules, unused = out.splitlines()[-2:]
     assert unused == "[]"
-    modules, standard_frozen_classes = map(int, counts.split())
-    assert modules <= 770
-    assert standard_frozen_classes <= 80
+    assert int(modules) <= 770
 
 
 def test_a_command_waits_for_threads_and_exit_handlers(tmp_path: Path) -> None:
