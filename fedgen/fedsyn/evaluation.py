@@ -11,6 +11,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from fedgen.basics.amounts import quote_names
 from fedgen.basics.notes import Topic
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext, RunInfo
@@ -19,7 +20,15 @@ from fedgen.exhibits import ReportItem
 from fedgen.fedsyn import exhibits
 from fedgen.generative.gan import is_image
 from fedgen.generative.sampling import Generators, join_generators
-from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying, relative_spread, samples_to_search
+from fedgen.judging.copying_and_collapse import (
+    COLLAPSED,
+    PER_CLASS,
+    CopyCheck,
+    class_spreads,
+    describe_copying,
+    samples_to_search,
+    spread_metrics,
+)
 from fedgen.judging.fallback import on_device_or_host
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
@@ -69,9 +78,7 @@ class GeneratorEvaluation:
         real_x, real_y = evaluator.placed(eval_data.real_x, eval_data.real_y)
         reference = evaluator.reference(real_x, real_y, classes)
         metrics = evaluator.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
-        spread = relative_spread(samples, labels, eval_data.real_x, eval_data.real_y)
-        if spread is not None:
-            metrics["spread"] = spread
+        metrics |= spread_metrics(samples, labels, eval_data.real_x, eval_data.real_y)
         return metrics | evaluator.baselines(real_x, real_y, eval_data.x, eval_data.y, classes)
 
     def check_copying(self, generators: Generators, eval_data: EvalData) -> list[str]:
@@ -84,6 +91,27 @@ class GeneratorEvaluation:
         note = describe_copying(verdict)
         remedy = "do not publish it, and train on more samples or for fewer rounds"
         return [Topic.COPYING.warning(f"{note}; {remedy}") if verdict.fails else note]
+
+    def check_classes(self, generators: Generators, eval_data: EvalData) -> list[str]:
+        """Return a warning that names the collapsed classes, unless all have collapsed, which "spread" shows."""
+        classes = eval_data.real_y.unique().cpu()
+        if len(classes) < 2:
+            return []
+        labels = classes.repeat_interleave(PER_CLASS)
+        samples = generators.draw(self.model, labels, self.seed)
+        spreads = [
+            each for each in class_spreads(samples, labels, eval_data.real_x, eval_data.real_y) if each.is_reliable
+        ]
+        collapsed = [each for each in spreads if each.ratio < COLLAPSED]
+        if len(collapsed) in (0, len(spreads)):
+            return []
+        names = quote_names([self.run_info.targets.names[each.label] for each in collapsed])
+        return [
+            Topic.GAN.warning(
+                f"the generator has collapsed in {len(collapsed)} of {len(spreads)} classes, {names}: their samples "
+                f"have under {100 * COLLAPSED:.0f} % of the spread of real ones; train longer, or raise model.diversity"
+            )
+        ]
 
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""

@@ -1,6 +1,6 @@
 """Prepares the tensors of a network for sampling: loads its weights, and measures its running statistics."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,31 @@ def load_into(module: nn.Module, tensors: Tensors) -> None:
     with torch.no_grad():
         for name, value in tensors.items():
             module_tensors[name].copy_(value)
+
+
+def track_statistics(module: nn.Module, among: Container[str] | None = None) -> set[str]:
+    """Give running statistics to the BatchNorm layers that keep none, and return the names of the new buffers.
+
+    Such a layer normalises by its batch even in evaluation mode, so a batch of one class would lose its class. With
+    `among`, only layers whose statistics are among these names get them.
+    """
+    layers = {
+        f"{path}." if path else "": layer
+        for path, layer in module.named_modules(remove_duplicate=False)
+        if isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.running_mean is None
+    }
+    added: set[str] = set()
+    for prefix, layer in layers.items():
+        if among is None or f"{prefix}running_mean" in among:
+            like = next(module.parameters())
+            layer.running_mean, layer.running_var = (
+                like.new_zeros(layer.num_features),
+                like.new_ones(layer.num_features),
+            )
+            layer.num_batches_tracked = like.new_zeros((), dtype=torch.int64)
+            layer.track_running_stats = True
+            added |= {prefix + name for name, _ in layer.named_buffers(recurse=False)}
+    return added
 
 
 def measure_buffers(module: nn.Module, batches: Sequence[tuple[Tensor, ...]]) -> Tensors:

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from math import prod, sqrt
+from statistics import median_low
 
 import torch
 from torch import Tensor
@@ -19,7 +20,7 @@ SEARCHED_VALUES = SEARCHED * 3 * 64 * 64
 """The number of values beyond which fewer samples are generated for that search, though at least a fifth."""
 
 FEWEST = 10
-"""The number of generated, and of held-out, samples below which copies are not counted."""
+"""The number of generated, and of held-out, samples below which copies are not counted, nor a class judged."""
 
 CLOSE = 1 / 6
 """A sample is a near copy within this fraction of the distance that nine in ten held-out samples do not exceed."""
@@ -99,23 +100,48 @@ def describe_copying(verdict: Verdict) -> str:
 PER_CLASS, CANDIDATES = 32, 256
 """The samples of a class whose spread is measured, and the real ones among which distinct ones are searched."""
 
+COLLAPSED = 0.2
+"""The fraction of the real samples' spread within a class below which a generator has collapsed."""
 
-def relative_spread(fake_x: Tensor, fake_y: Tensor, real_x: Tensor, real_y: Tensor) -> float | None:
-    """Return the spread of generated samples within their classes, as a fraction of that of distinct real samples.
+
+def spread_metrics(fake_x: Tensor, fake_y: Tensor, real_x: Tensor, real_y: Tensor) -> dict[str, float]:
+    """Return the `class_spreads` of the median class as "spread", and of the worst one; none that is undefined."""
+    spreads = class_spreads(fake_x, fake_y, real_x, real_y)
+    metrics = {"spread": median_low(each.ratio for each in spreads)} if spreads else {}
+    reliable = [each.ratio for each in spreads if each.is_reliable]
+    has_classes = len(real_y.unique()) > 1
+    return metrics | {"worst_class_spread": min(reliable)} if reliable and has_classes else metrics
+
+
+@dataclass(frozen=True)
+class ClassSpread:
+    """The spread of a class's generated samples as a fraction of that of its real ones, measured on `count` of each."""
+
+    label: int
+    ratio: float
+    count: int
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether it says something by itself. A few samples may be close to each other by chance."""
+        return self.count >= FEWEST
+
+
+def class_spreads(fake_x: Tensor, fake_y: Tensor, real_x: Tensor, real_y: Tensor) -> list[ClassSpread]:
+    """Measure the spread of each class that has two finite generated and two distinct real samples.
 
     It is the ratio of the standard deviations, but at most twice that of the distances to the nearest other sample,
-    which falls if a few different samples repeat. The median class counts. None if no class has two finite generated
-    and two distinct real samples.
+    which falls if a few different samples repeat.
     """
-    ratios = []
+    spreads = []
     for label in real_y.unique().tolist():
         real = real_x[subsample((real_y == label).nonzero()[:, 0], CANDIDATES)].cpu().flatten(1)
         fake = fake_x[(fake_y == label).nonzero()[:PER_CLASS, 0]].cpu().flatten(1)
         real, fake = real[is_first(fingerprints(real))], fake[fake.isfinite().all(1)]
         if (count := min(len(real), len(fake))) > 1:
             deviation, distance = _spreads(fake[:count]) / _spreads(subsample(real, count))
-            ratios.append(torch.minimum(deviation, 2 * distance))
-    return float(torch.stack(ratios).median()) if ratios else None
+            spreads.append(ClassSpread(label, float(torch.minimum(deviation, 2 * distance)), count))
+    return spreads
 
 
 def _spreads(x: Tensor) -> Tensor:

@@ -760,6 +760,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         "the declared attackers of the attack 'none' counted as attackers in honest_distance and the other diagnostics",
         lambda run: get(run.config, "byzantine.clients") and name_of(get(run.config, "byzantine.attack")) == "none",
     ),
+    Correction(
+        "encoder_features",
+        "the Fréchet and kernel distances were measured in rescaled features of the method's encoder",
+        lambda run: get(run.config, "training.method.encoder"),
+    ),
 )
 """All corrections, oldest first."""
 

@@ -32,7 +32,6 @@ from fedgen.server.run.trained.trained_model import trains_generator
 from fedgen.server.run.trained.without_gpu import also_without_gpu
 from fedgen.server.samples import networks, standalone
 from fedgen.server.samples.exported import (
-    DISCRIMINATOR,
     FIRST_OF_ROWS,
     FORMAT,
     GENERATOR,
@@ -167,6 +166,10 @@ NOTICE_OF_NOISE = (
     "participant or a sample, or null if there is none. The form of the data, such as its classes or its declared "
     "schema, counts as public."
 )
+NOTICE_OF_FILTER = (
+    "This folder also holds the discriminators that filter the samples. They were trained on real samples, and their "
+    "scores can reveal whether a given sample was among them."
+)
 
 
 @unavailable_as_setting_error()
@@ -215,7 +218,7 @@ def _export(
 ) -> Path:
     if adapter:
         return export_adapter(run, folder, best, client)
-    check_new_folder(folder, (CARD, README, GENERATOR, DISCRIMINATOR, JURY, SCALING, CODE, *PROGRAMS))
+    check_new_folder(folder, (CARD, README, GENERATOR, JURY, SCALING, CODE, *PROGRAMS))
     if not trains_generator(run):
         return export_model(run, folder, best, client, with_keys, with_rare_categories)
     if client is not None:
@@ -277,7 +280,7 @@ def _parts(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[st
         return {GENERATOR: save(tensors)}, {"format": FORMAT if sampler.even else FIRST_OF_ROWS, **described}
     assert isinstance(generators, Generators)
     assert isinstance(sampler, Sampler)
-    return networks.files_of(source, generators, sampler), networks.describe_networks(source, sampler)
+    return networks.files_of(generators, sampler), networks.describe_networks(source, sampler)
 
 
 def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mapping[str, Json]) -> dict[str, Json]:
@@ -290,7 +293,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         **described,
         "fedgen": __version__,
         "privacy": privacy or "none",
-        "notice": _notice(source, bool(privacy)),
+        "notice": " ".join([_notice(source, bool(privacy)), *([NOTICE_OF_FILTER] if described.get("jury") else [])]),
         **({} if privacy or source.membership is None else {"membership": source.membership.to_json()}),
         "classes": list(trained.classes),
         "table": table,

@@ -29,8 +29,8 @@ from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFi
 from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.model import GanModel
-from fedgen.generative.module_tensors import load_into
-from fedgen.generative.sampling import Sampler
+from fedgen.generative.module_tensors import load_into, track_statistics
+from fedgen.generative.sampling import Sampler, calibrate_generators
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.tensor_kinds import travelling
@@ -74,14 +74,19 @@ def load_generator(folder: str | PathLike[str], own_code: bool = False) -> Train
         )
     tensors = checked_tensors(folder, GENERATOR, card)
     module, form = _generator(folder, card)
+    unmeasured = track_statistics(module) - tensors.keys()  # by exports of versions before 0.13
     lead = () if card.generators == 1 else (card.generators,)
     shared = gaussian_buffer_names(module)
-    shapes = {name: shape if name in shared else (*lead, *shape) for name, shape in _shapes(module).items()}
+    stored = {name: shape for name, shape in _shapes(module).items() if name not in unmeasured}
+    shapes = {name: shape if name in shared else (*lead, *shape) for name, shape in stored.items()}
     _check_shapes(folder / GENERATOR, tensors, shapes)
     load_into(module, {name: tensors.pop(name) for name in shared})
     state_dicts = [tensors] if card.generators == 1 else [_part(tensors, number) for number in range(card.generators)]
     selection = None if card.jury is None else _selection(folder, card, card.jury, module, form)
     known = None if card.known is None else torch.tensor(card.known)
+    if unmeasured:
+        frequencies = torch.tensor([card.label_law] * card.generators) if known is None else known
+        state_dicts = calibrate_generators(module, state_dicts, frequencies, card.latent, HOST)
     scaling = _scaling(folder, card) if card.scaled else None
     uses_labels = bool(whole.get("conditional", card.objective.name != "unconditional"))
     sampler = Sampler(module, state_dicts, form, HOST, selection, known, scaling, uses_labels)
@@ -200,7 +205,6 @@ def load_rows(folder: Path, whole: Mapping[str, Json]) -> TrainedGenerator:
     )
 
 
-DISCRIMINATOR = "discriminator.safetensors"
 JURY, COUNTS = "jury.safetensors", "counts"
 SCALING = "scaling.safetensors"
 OF_NETWORKS = 2
@@ -283,6 +287,7 @@ def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Modu
         objective: Objective = build_nested("objective", card.objective)
         design = Design(objective, (), len(card.classes), form)
         gan = Gan(generator, _networks(card).discriminator(card.shape), design)
+    track_statistics(gan, among=tensors)
     discriminators = {name: value for name, value in travelling(gan).items() if not name.startswith("generator.")}
     layout = Layout({name: tuple(value.shape) for name, value in discriminators.items()})
     expected = {name: shape for name, shape in _shapes(gan).items() if not name.startswith("generator.")}

@@ -17,14 +17,14 @@ from fedgen.generative.custom_networks import MODULES
 from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
 from fedgen.generative.gan import Gan, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
-from fedgen.generative.module_tensors import load_into
+from fedgen.generative.module_tensors import load_into, track_statistics
 from fedgen.generative.sampling import Generators, Sampler, build_gan
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.lora import merge_adapters
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.exports.torch_program import VERSION, program_of
-from fedgen.server.samples.exported import COUNTS, DISCRIMINATOR, GENERATOR, JURY, OF_NETWORKS, SCALING
+from fedgen.server.samples.exported import COUNTS, GENERATOR, JURY, OF_NETWORKS, SCALING
 from fedgen.server.samples.trained import RunGenerators
 from fedgen.settings.choice import Choice, PartKind
 
@@ -39,6 +39,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
 
     def merge(tensors: Tensors) -> Gan:
         gan = build_gan(federation.learner.model)
+        track_statistics(gan)
         load_into(gan, constants | tensors)
         merge_adapters(gan)
         return gan
@@ -46,6 +47,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
     with isolated_rng():
         plain = build_module_factory(federation.experiment, federation.dataset)().to(sampler.device)
     assert isinstance(plain, Gan)
+    track_statistics(plain)
     named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]
     generators = [merge(each).generator.state_dict() for each in named]
     selection = sampler.sample_filter
@@ -59,13 +61,14 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
     return replace(sampler, generator=plain.generator, tensors=generators, sample_filter=selection)
 
 
-def files_of(source: RunGenerators, generators: Generators, sampler: Sampler) -> dict[str, bytes]:
-    """{name: contents} of generator, jury and discriminator, where they are part of the state, and scaling."""
+def files_of(generators: Generators, sampler: Sampler) -> dict[str, bytes]:
+    """Return {name: contents} of the generator, the scaling, and any discriminators that filter the samples.
+
+    No other discriminator is exported, as its scores tell training samples from others.
+    """
     files = {GENERATOR: save(stack_generators(sampler.state_dicts(), gaussian_buffer_names(sampler.generator)))}
     if jury := _jury(sampler):
         files[JURY] = save(jury)
-    if discriminator := _discriminator(source):
-        files[DISCRIMINATOR] = save(discriminator)
     if (scaling := generators.scaling) is not None:
         shape = sampler.form.shape  # the file has a value for every pixel, also if the scaling is per channel
         files[SCALING] = save(
@@ -137,13 +140,6 @@ def _jury(sampler: Sampler) -> Tensors:
     state = selection.gan.state_dict()
     constants = {name: value for name, value in state.items() if not name.startswith("generator.")}
     return _apart({**constants, **jury.layout.view(jury.rows[asked]), COUNTS: jury.counts[asked]})
-
-
-def _discriminator(source: RunGenerators) -> Tensors:
-    """Return the discriminator and head in the state; in gossip [N, ...], or the peers' mean of the best round."""
-    rows = (source.run_state.best if source.best else source.run_state.state)["model"]
-    tensors = source.federation.method.layout.view(rows)
-    return _apart({name: value for name, value in tensors.items() if name.startswith(("discriminator.", "head."))})
 
 
 def _apart(tensors: Tensors) -> Tensors:

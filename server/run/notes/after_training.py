@@ -46,9 +46,6 @@ LITTLE = 0.2
 WORSE_THAN_CHANCE = 1.5
 """The multiple of the cross-entropy of a uniform guess above which more steps would not help."""
 
-COLLAPSED = 0.2
-"""The fraction of the real samples' spread within a class below which a generator has collapsed."""
-
 INVALID_ON_PURPOSE = ("forged", "garbage")
 """The attacks that test admission."""
 
@@ -270,6 +267,8 @@ def _keeps_spread(federation: Federation, record: RoundRecord) -> Verdict | None
     """Test whether the samples of a GAN vary within their classes, which needs no labels."""
     if not federation.alternates or "finite" not in record.metrics:
         return None
+    from fedgen.judging.copying_and_collapse import COLLAPSED  # which only runs of generators need
+
     spread = record.metrics.get("spread")
     if spread is None or not isfinite(spread):
         return Verdict("untested", "no class has two finite generated samples and two distinct real ones")

@@ -81,7 +81,7 @@ def exported(star: Path, tmp_path: Path) -> Path:
 
 @pytest.mark.extra
 def test_the_folder_holds_tensors_a_program_and_a_card(star: Path, exported: Path) -> None:
-    names = {"card.json", "generator.safetensors", "discriminator.safetensors", "generator.pt2", "generator.py"}
+    names = {"card.json", "generator.safetensors", "generator.pt2", "generator.py"}
     assert {path.name for path in exported.iterdir()} == {*names, "README.md"}
     card = json.loads((exported / "card.json").read_text())
     assert card["privacy"] == "none"
@@ -106,10 +106,8 @@ def test_tensors_are_those_of_the_state(star: Path, exported: Path) -> None:
     generator = load_file(exported / "generator.safetensors")
     flat = source.generators.layout.flatten({f"generator.{name}": value for name, value in generator.items()})
     assert torch.equal(flat, source.run_state.state[EMA])
-    discriminator = load_file(exported / "discriminator.safetensors")
-    held = source.federation.method.layout.view(source.run_state.state["model"])
-    assert discriminator.keys() == {name for name in held if name.startswith(("discriminator.", "head."))}
-    assert all(torch.equal(held[name], value) for name, value in discriminator.items())
+    held = source.federation.method.layout.view(source.run_state.state["model"])  # the run folder keeps everything
+    discriminator = {name: value for name, value in held.items() if name.startswith(("discriminator.", "head."))}
     card = json.loads((exported / "card.json").read_text())
     assert card["parameters"] == {
         "generator": sum(value.numel() for value in generator.values()),
@@ -145,19 +143,17 @@ def test_it_loads_without_data_ray_and_flower_and_gives_the_samples_of_the_run(
 @pytest.mark.slow
 @pytest.mark.short(method="servergen")
 @pytest.mark.parametrize(
-    ("method", "mode", "discriminators"),
+    ("method", "mode"),
     [
-        ("servergen", "star", None),
-        ({"name": "servergen", "keep": 0.5}, "star", None),
-        ({"name": "fedsyn", "sync": "generator"}, "star", None),
-        ({"name": "fedsyn", "sync": "discriminator"}, "star", ()),
-        ("fedsyn", "gossip", (4,)),
+        ("servergen", "star"),
+        ({"name": "servergen", "keep": 0.5}, "star"),
+        ({"name": "fedsyn", "sync": "generator"}, "star"),
+        ({"name": "fedsyn", "sync": "discriminator"}, "star"),
+        ("fedsyn", "gossip"),
     ],
     ids=["servergen", "jury", "generator", "discriminator", "gossip"],
 )
-def test_every_trainer_is_exported(
-    method: str | dict[str, Any], mode: str, discriminators: tuple[int, ...] | None, tmp_path: Path
-) -> None:
+def test_every_trainer_is_exported(method: str | dict[str, Any], mode: str, tmp_path: Path) -> None:
     run(experiment(method, federation={"mode": mode}), tmp_path / "run")
     folder = fedgen.export(tmp_path / "run", tmp_path / "exported")
     source = generators_of_run(tmp_path / "run")
@@ -166,10 +162,11 @@ def test_every_trainer_is_exported(
     assert loaded.card["generators"] == len(source.generators.rows) == len(loaded.sampler.tensors)
     assert (loaded.card["jury"] is not None) == (folder / "jury.safetensors").exists() == ("keep" in method)
     np.testing.assert_array_equal(loaded.sample(20).x, fedgen.sample(tmp_path / "run", 20).x)
-    path = folder / "discriminator.safetensors"
-    assert path.exists() == (discriminators is not None)
-    if discriminators is not None:
-        assert load_file(path)["discriminator.realness.bias"].shape == (*discriminators, 1)
+    with_discriminators = [
+        file.name for file in folder.glob("*.safetensors") if "discriminator." in str([*load_file(file)])
+    ]
+    assert with_discriminators == (["jury.safetensors"] if "keep" in method else [])
+    assert ("whether a given sample was among them" in (folder / "README.md").read_text()) == ("keep" in method)
 
 
 @pytest.mark.extra

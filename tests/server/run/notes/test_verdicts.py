@@ -16,7 +16,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.fedsyn.method import FedSyn
 from fedgen.generative.base import GanNetworks
-from fedgen.judging.copying_and_collapse import CopyCheck, relative_spread
+from fedgen.judging.copying_and_collapse import CopyCheck, spread_metrics
 from fedgen.server.report.attack_outcome import durability_sentence, exclusion_sentence
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.run.notes.after_training import closing_remarks, learning_verdicts, notes_after
@@ -125,6 +125,10 @@ def test_the_remarks_of_the_last_line(tested, tables, last, remark, on_images):
     assert bool(remarks) == bool(remark)
 
 
+def relative_spread(*samples):
+    return spread_metrics(*samples).get("spread")
+
+
 def test_spread_falls_with_small_variation_and_with_few_distinct_samples():
     y = torch.arange(200) % 2
     real, fresh = (torch.from_numpy(images(y.numpy(), seed)) for seed in (0, 1))
@@ -177,7 +181,7 @@ def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, 
 
 
 def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatch):
-    monkeypatch.setattr(FedSyn, "_check_copying", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
+    monkeypatch.setattr(FedSyn, "_check_samples", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
     federation = Federation(on_images([30, 30], **GAN, **GOSSIP))
     assert notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}, torch.arange(2)) == ["peer 1: copies"]
     assert not notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}, members=torch.tensor([0]))
