@@ -198,10 +198,15 @@ class CodeIdentity:
             changes |= CodeChanges(unknown=frozenset({OTHER_COMMAND_LINE}))
         return changes
 
-    def as_imported_by(self, other: CodeIdentity) -> CodeIdentity:
-        """Give the record of a script the form that it has as a module, if the other record has imported its names."""
+    def as_imported_by(self, other: CodeIdentity, is_partial: bool = False) -> CodeIdentity:
+        """Give the record of a script the form that it has as a module, if the other record has imported its names.
+
+        If that record `is_partial`, such as one of the model alone, it need not have all of them.
+        """
         names = self._names_in_script - other._names_in_script
         definitions, others = self.definitions or {}, other.definitions or {}
+        if is_partial:
+            names &= {name for module in others.keys() - self.files.keys() for name in others[module]}
         module = next((each for each in others if each not in self.files and names <= others[each].keys()), None)
         if not names or module is None or MAIN_MODULE not in definitions:
             return self

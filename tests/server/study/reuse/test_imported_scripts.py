@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from fedgen.server.store.code_identity import CodeIdentity
+
 PAPER = """
 from torch import nn
 
@@ -65,3 +67,15 @@ def test_the_other_script_adds_a_seed_to_the_same_rows_and_notices_a_change(scri
     changed = execute(tmp_path, scripts[1], 3, PAPER.replace(*change))
     assert changed.returncode != 0
     assert "changed since the runs in study were made" in changed.stderr
+
+
+@pytest.mark.parametrize(("hash_of_net", "changed"), [("1", set()), ("9", {"paper.net"})])
+def test_the_imported_model_alone_is_compared_with_the_script(hash_of_net, changed):
+    script = CodeIdentity(
+        files={"__main__": {"file": "main_code.py", "sha256": "a", "names": "middle net"}},
+        definitions={"__main__": {"net": "1", "middle": "2"}},
+    )
+    model = CodeIdentity(
+        files={"paper": {"file": "paper.py", "sha256": "b"}}, definitions={"paper": {"net": hash_of_net}}
+    )
+    assert script.as_imported_by(model, is_partial=True).changed_sources(model).changed == changed
