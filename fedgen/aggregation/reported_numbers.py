@@ -22,8 +22,14 @@ OF_EVERY_RULE = frozenset(
 )
 """The names under which a round logs how well any rule has done."""
 
-OF_THE_LOG = frozenset({"event", "round", "clients", "names", "coefficients", "seed", "state", "reason", "folder"})
-"""The other fields of the event that has a rule's numbers, and the other columns of runs.csv."""
+OF_THE_LOG = frozenset({"self", "event", "round", "clients", "names", "coefficients"})
+"""The other fields of the event that has a rule's numbers, and the other parameters of the method that logs it."""
+
+OF_STUDIES = frozenset(
+    {"upload_MB", "memory_MB", "membership_auc"}
+    | {"seed", "state", "reason", "chosen", "folder", "auto_rule", "method_name", "rounds_run", "caveats"}
+)
+"""The metrics that a study measures, and the other columns of runs.csv. These have only the means of a vector."""
 
 NAME = re.compile(r"(?!mixed_)\w+")
 """Wrappers give the prefix "mixed_" to the values of rows that they have mixed from several updates."""
@@ -47,6 +53,8 @@ def diagnostics_of(rule: str, reported: Mapping[Any, Tensor], rows: int) -> Diag
                 f"{list(value.shape)} of {value.dtype}"
             )
         logged_as = [name, *(f"{group}_{name}" for group in GROUPS if value.ndim)]
+        if name in OF_STUDIES and not value.ndim:
+            raise name_collision(rule, name, name)
         if collision := next((each for each in logged_as if each in taken), None):
             raise name_collision(rule, name, collision)
         taken.update(logged_as)

@@ -69,7 +69,10 @@ def test_the_report_draws_the_clients_against_the_rounds(result):
     page = (result.folder / "report.html").read_text()
     assert "trust of each client" in page
     assert "Clients that the rule excluded" in page
-    assert "2 attackers" in next((result.folder / "figures").glob("by-client-*-trust.svg")).read_text()
+    sampled_attackers = np.isfinite(result.by_client("trust")[:, ATTACKERS]).any(0).sum()
+    assert (
+        f">{sampled_attackers} attacker" in next((result.folder / "figures").glob("by-client-*-trust.svg")).read_text()
+    )
 
 
 def test_the_map_of_a_thousand_clients_is_no_larger_than_that_of_a_hundred(tiny, tmp_path):
@@ -157,3 +160,20 @@ def test_declared_attackers_are_honest_under_the_attack_none(tiny, tmp_path):
     expected, history = (fedgen.run(each, tmp_path / name).history for name, each in (("a", honest), ("b", declared)))
     assert not {"exclusion_recall", "exclusion_precision", "byzantine"} & history.keys()
     np.testing.assert_array_equal(history["false_exclusion_rate"], expected["false_exclusion_rate"])
+
+
+def reversing(updates, round):
+    ranks = np.arange(len(updates))
+    return updates.mean(0), {"rank": ranks[::-1], "excluded": (ranks == 0)[::-1] if round else None}
+
+
+def test_a_vector_may_be_a_reversed_array_and_the_exclusions_undefined(tiny, tmp_path):
+    result = fedgen.run(tiny(data={"clients": 4}, aggregation={"rule": reversing}), tmp_path / "run")
+    assert result.by_client("rank").tolist() == [[3, 2, 1, 0]] * 2
+    np.testing.assert_array_equal(result.by_client("excluded"), [[np.nan] * 4, [0, 0, 0, 1]])
+
+
+@pytest.mark.parametrize("name", ["upload_MB", "rounds_run", "self"])
+def test_a_number_may_not_have_the_name_of_a_column_of_studies_or_of_a_parameter_of_the_log(name):
+    with pytest.raises(fedgen.FedgenError, match="is taken"):
+        fedgen.aggregate(torch.ones(3, 2), lambda updates: reporting(updates, name))
