@@ -6,7 +6,7 @@ from dataclasses import replace
 from fedgen.errors import SettingError, suggest
 from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.grouping import group_by
-from fedgen.server.compare.labels import find_keys, label_of, without_hashes
+from fedgen.server.compare.labels import find_keys, label_of, named_value, without_hashes
 from fedgen.server.compare.plots.scales import COMPARED, Axis, Scale, scales
 from fedgen.server.compare.table import Row, RunTable
 from fedgen.settings.choice import name_of
@@ -37,7 +37,8 @@ def with_reference(table: RunTable, reference: object, axes: Sequence[Axis] = ()
         for place, row in enumerate(table.rows)
         if place not in named and conditions_of(row) in candidates
     }
-    return replace(table, reference=table.rows[named[0]].runs[0].names[key], references=references)
+    name = named_value(table.heads[key], table.rows[named[0]].runs[0].names[key])
+    return replace(table, reference=name, references=references)
 
 
 def _find_rows(table: RunTable, reference: object, varying: Sequence[Scale]) -> tuple[str, list[int]]:

@@ -137,3 +137,9 @@ def test_an_unknown_reference_is_refused_before_any_run(sweep, tmp_path):
     with pytest.raises(SettingError, match="reference 'multikrum' is no label or swept value"):
         sweep(tmp_path / "study", reference="multikrum")
     assert not list(tmp_path.glob("study/runs/*"))
+
+
+def test_a_reference_that_is_a_bare_number_is_named_with_its_setting(tiny, tmp_path):
+    grid = {"training.optimizer.lr": [0.1, 0.5]}
+    study = fedgen.sweep(tiny(), out=tmp_path / "study", grid=grid, reference=0.1, runs_at_once=1)
+    assert "in accuracy from learning rate 0.1" in str(study)
