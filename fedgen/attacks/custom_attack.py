@@ -41,6 +41,10 @@ class FunctionAttack(BaseAttack):
         """Whether the run's rule is applied for this attack, which takes `rule` or `excluded`."""
         return not {"rule", "excluded"}.isdisjoint(self.function.binding.supplied)
 
+    @property
+    def reads_exclusions(self) -> bool:
+        return "excluded" in self.function.binding.supplied
+
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if attack_context.byzantine.all() or not attack_context.byzantine.any():
             return updates, attack_context.weights, attack_context.memory

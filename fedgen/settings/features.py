@@ -483,6 +483,11 @@ RULE_TRIALS = feature(
     lambda s: getattr(s.built("attack"), "tries_rule", False),
     "byzantine.attack",
 )
+READS_EXCLUSIONS = feature(
+    "an attack function that takes `excluded`",
+    lambda s: getattr(s.built("attack"), "reads_exclusions", False),
+    "byzantine.attack",
+)
 ATTACKERS_TRAINING = feature(
     "an attack with its own `lr` or `epochs`", lambda s: s.built("attack").local_training(), "byzantine.attack"
 )

@@ -123,3 +123,23 @@ def test_trials_are_refused_before_the_run_where_the_rule_needs_all_workers(tiny
     with pytest.raises(SettingError, match="the attack runs in one process"):
         fedgen.run(experiment.replace(runtime={"backend": "ray", "transport": "collective"}), tmp_path / "run")
     assert not (tmp_path / "run/metrics.jsonl").exists()
+
+
+def test_excluded_in_gossip_is_the_decision_of_one_receiver(tiny, seen, tmp_path):
+    experiment = tiny(
+        data={"clients": 6},
+        federation={"mode": "gossip"},
+        gossip={"topology": "complete"},
+        aggregation={"rule": "multi_krum"},
+        byzantine={"clients": [1], "attack": alternating},
+    )
+    with pytest.raises(SettingError, match=r"set byzantine\.per_neighbour = true"):
+        fedgen.run(experiment, tmp_path / "refused")
+    fedgen.run(experiment.replace(byzantine={"per_neighbour": True}), tmp_path / "run")
+    assert seen == [[False]] * 5 + [[True]] * 5
+
+
+def test_excluded_is_refused_where_the_rule_decides_on_compressed_updates(tiny, tmp_path):
+    experiment = attacked(tiny, alternating, rule="multi_krum").replace(training={"compression": "sign"})
+    with pytest.raises(SettingError, match="updates that are not compressed"):
+        fedgen.run(experiment, tmp_path / "run")
