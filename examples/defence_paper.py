@@ -65,6 +65,7 @@ if __name__ == "__main__":
         seeds=5,
         metrics=["accuracy", "exclusion_recall", "false_exclusion_rate", "aggregate_seconds"],
         reference="multi_krum",
+        runs_at_once=1,  # so that the runs do not affect each other's times
     )
     print(study)
     for difference in study.differences("accuracy"):
