@@ -16,19 +16,22 @@ CLIENTS_ADVICE = (
 )
 
 
-def with_sets_of_arrays(data: Any, is_custom: bool) -> Any:
+def with_sets_of_arrays(data: Any, is_train_and_test: bool) -> Any:
     """Replace the pairs of arrays that stand alone, in dictionaries, or in a tuple (train, test).
 
-    For `training.compute_loss` (`is_custom`), two arrays of like rows that stand alone are (train, test).
+    If the data are known to be such a tuple (`is_train_and_test`), they are no pair (x, y) themselves.
 
     >>> len(with_sets_of_arrays({"train": {"north": (np.ones((5, 2)), np.ones(5))}}, False)["train"]["north"])
     5
     """
-    if type(data) is tuple and _is_pair_of_arrays(data):
-        return data if is_custom and data[0].shape[1:] == data[1].shape[1:] else _as_data_set(data)
-    if type(data) is tuple and len(data) == 2:
+    if type(data) is tuple and len(data) == 2 and (is_train_and_test or not _is_pair_of_arrays(data)):
         return tuple(map(_as_data_set, data))
     return _as_data_set(data)
+
+
+def are_like_arrays(data: Any) -> bool:
+    """Return whether the data are a tuple of two arrays of one shape: (train, test), if samples need no targets."""
+    return type(data) is tuple and _is_pair_of_arrays(data) and data[0].shape == data[1].shape
 
 
 def advice_on_lists(data: Any) -> str:

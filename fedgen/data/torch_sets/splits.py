@@ -53,6 +53,7 @@ class Splits:
 
     `test_origin` names the test set for the summary of a run. `is_labelled` bool[s] says which of the user's training
     and validation samples are left, if those without a label have been removed. `advice` is that of the `Dataset`.
+    `without_targets` is what the data mean to a generator, if that differs: two like arrays are then (train, test).
     """
 
     train: Split
@@ -62,6 +63,7 @@ class Splits:
     test_origin: str = "the test set given in Python"
     is_labelled: Array = field(default_factory=lambda: np.ones(0, np.bool_))
     advice: str = ""
+    without_targets: Splits | None = None
 
     def pool(self, number: int) -> Any:
         """Return one data set of the training samples followed by the validation samples (0), or of the test set."""

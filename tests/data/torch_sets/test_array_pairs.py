@@ -49,6 +49,27 @@ def test_two_like_arrays_stay_a_training_and_a_test_set_of_a_custom_loss():
     assert len(Federation(given).dataset.test_y) == 60
 
 
+def test_two_like_arrays_stay_a_training_and_a_test_set_of_a_generator():
+    x = torch.rand(40, 1, 8, 8)
+    given, expected = (
+        load_data(Experiment(data={**data, "clients": 2}, model="gan", training={"method": "fedsyn"}))
+        for data in ({"dataset": (x[:20], x[20:])}, {"train": x[:20], "test": x[20:]})
+    )
+    assert given.sha256 == expected.sha256
+
+
+def test_the_results_of_a_function_with_the_argument_train_are_no_pair():
+    def inputs(train):
+        return X[:60] if train else X[60:]
+
+    def pairs(train):
+        return inputs(train), Y[:60] if train else Y[60:]
+
+    assert len(load_data(Experiment(data={"dataset": pairs})).test_y) == 60
+    with pytest.raises(SettingError, match="expected samples"):
+        load_data(Experiment(data={"dataset": inputs}, model={"name": "mlp", "loss": "mean_squared_error"}))
+
+
 @pytest.mark.parametrize("has_test", [False, True])
 @pytest.mark.parametrize("ends", [(0, 30, 70, 120), (0, 40, 80, 120), (0, 50, 120), (0, 60, 120)])
 def test_a_list_of_the_clients_pairs_names_the_dictionary(ends, has_test):
