@@ -83,8 +83,13 @@ def parse_values(text: str) -> tuple[str, list[Any]]:
     (('training.optimizer.lr', [0.01, 0.1]), ('model.hidden', [[64, 32], [128]]))
     """
     path, values = _split_override(text)
-    pieces = re.findall(r"""(?:"[^"]*"|(?<!\w)'[^']*'|\[[^\]]*+\]|\{[^}]*\}|[^,])+""", values)
-    return path, [_value_of(path, piece.strip()) for piece in pieces] or [""]
+    pieces, start, depth = [], 0, 0
+    for mark in re.finditer(r""""[^"]*"|(?<!\w)'[^']*'|[\[\]{},]""", values):
+        depth = max(0, depth + (mark[0] in ("[", "{")) - (mark[0] in ("]", "}")))
+        if mark[0] == "," and not depth:
+            pieces.append(values[start : mark.start()])
+            start = mark.end()
+    return path, [_value_of(path, piece.strip()) for piece in (*pieces, values[start:]) if piece] or [""]
 
 
 def _split_override(text: str) -> tuple[str, str]:

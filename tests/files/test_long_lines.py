@@ -5,12 +5,13 @@ from time import process_time
 
 import pytest
 
-from fedgen.basics.sharing import masking
+from fedgen.basics.sharing import credentials, masking
 from fedgen.files import delimited, edge_lists, toml_json
 from fedgen.plugins.tables.dates import Shorthand, _split_time
 from fedgen.plugins.tables.inference.totals import GROUP_TOTAL
 from fedgen.server.pools.project.files import IMPORTED
 from fedgen.server.pools.project.mentions import IMPORT_STATEMENT
+from fedgen.settings.parsing import parse_values
 
 LENGTH = 40_000
 
@@ -31,9 +32,16 @@ LENGTH = 40_000
         (masking.PLACEHOLDER.search, "{"),
         (IMPORTED.findall, "\n"),
         (IMPORT_STATEMENT.findall, " \n"),
+        (lambda values: parse_values(f"label=a{values}"), "["),
+        (lambda name: credentials.is_requested(name, ["other"]), '["'),
     ],
 )
 def test_a_long_line_that_ends_in_a_word_is_read_at_once(read, unit):
     start = process_time()
     read(unit * (LENGTH // len(unit)) + "label")
     assert process_time() - start < 0.3
+
+
+def test_the_commas_of_nested_values_separate_no_values():
+    values = 'model.rates=[[1, 2], [3]],{a = {b = 1}, c = "}"},'
+    assert parse_values(values)[1] == [[[1, 2], [3]], {"a": {"b": 1}, "c": "}"}]

@@ -120,4 +120,4 @@ def is_requested(name: str, patterns: Iterable[str]) -> bool:
 
 
 def _with_dots(name: str) -> str:
-    return re.sub(r"""\[["'](.*?)["']\]""", r".\1", name)
+    return re.sub(r"""\[["']((?:(?!\[["']).)*?)["']\]""", r".\1", name)
