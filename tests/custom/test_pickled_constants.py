@@ -34,6 +34,7 @@ def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
         "matrix": torch.randn(5, 12),
         "projection": torch.randn(20, 12),
         "centre": x.mean(0),
+        "prototypes": torch.randn(10, 12),
     }
     samples = {
         "copied": x[60:120].clone(),
@@ -54,6 +55,9 @@ def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
 
         def forward(self, x):
             return self.linear(x)
+
+        def nearest(self, x):
+            return torch.cdist(x, self.prototypes).argmin(1)
 
         def embed(self, x):
             return x @ self.projection.T, x @ self.neighbours.T

@@ -20,7 +20,8 @@ from fedgen.custom.origin import closure_values
 CHANGING_METHODS = frozenset({"add", "append", "clear", "extend", "insert", "pop", "remove", "setdefault", "update"})
 """The methods by which a container changes. Those of a tensor end in an underscore."""
 
-PRODUCTS = frozenset({"addmm", "bmm", "dot", "einsum", "matmul", "mm", "mv"})
+PRODUCTS = frozenset({"addmm", "bmm", "cdist", "cosine_similarity", "dot", "einsum", "matmul", "mm", "mv"})
+"""The functions that combine the rows of two matrices, such as inputs with a projection or with class prototypes."""
 
 
 @dataclass
