@@ -136,8 +136,13 @@ class Participants:
 
     def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients that attack in this round. With the attack "none", nobody does."""
-        section = self._experiment.byzantine
-        if not (section.has_attack and section.attacks_in(round)):
+        if not self._experiment.byzantine.has_attack:
+            return torch.zeros(len(clients), dtype=torch.bool)
+        return self.scheduled_attackers(clients, round)
+
+    def scheduled_attackers(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], the clients that would attack in this round under any attack."""
+        if not self._experiment.byzantine.attacks_in(round):
             return torch.zeros(len(clients), dtype=torch.bool)
         return self.is_compromised(clients, round)
 

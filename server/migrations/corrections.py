@@ -757,7 +757,7 @@ CORRECTIONS: tuple[Correction, ...] = (
     ),
     Correction(
         "attack_none",
-        "the declared attackers of the attack 'none' counted as attackers in honest_distance and the other diagnostics",
+        "the declared attackers of the attack 'none' counted as attackers in the diagnostics and in compressed gossip",
         lambda run: get(run.config, "byzantine.clients") and name_of(get(run.config, "byzantine.attack")) == "none",
     ),
     Correction(

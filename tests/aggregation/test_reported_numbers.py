@@ -7,6 +7,7 @@ import torch
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.server.store.logs import each_event
+from fedgen.server.store.stored_run import StoredRun
 
 ATTACKERS = [1, 4]
 ATTACKED = {"clients": ATTACKERS, "attack": {"name": "sign_flip", "scale": 10.0}}
@@ -177,3 +178,10 @@ def test_a_vector_may_be_a_reversed_array_and_the_exclusions_undefined(tiny, tmp
 def test_a_number_may_not_have_the_name_of_a_column_of_studies_or_of_a_parameter_of_the_log(name):
     with pytest.raises(fedgen.FedgenError, match="is taken"):
         fedgen.aggregate(torch.ones(3, 2), lambda updates: reporting(updates, name))
+
+
+def test_a_rule_of_gossip_keeps_its_f_under_the_attack_none(tiny, tmp_path):
+    """A study's row without an attack must have the same rule as the others."""
+    tables = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}, "aggregation": {"rule": "median"}}
+    result = fedgen.run(tiny(**tables, byzantine={"clients": ATTACKERS, "attack": "none"}), tmp_path / "run")
+    assert StoredRun(result.folder).setting("aggregation", "f") == 2

@@ -52,12 +52,12 @@ def attackers_per_round(experiment: Experiment, cohort: int) -> int:
 
 
 def byzantine_exposure(participants: Participants, received: Matrix, senders: Tensor, round: int) -> Array:
-    """Return the number of Byzantine messages in each honest peer's inbox.
+    """Return the number of Byzantine messages in each honest peer's inbox, under any attack.
 
     `received` is a sparse matrix [peers, messages], whose entry (i, j) says that peer i got the message of senders[j].
     """
     peers = received.shape[0]
-    byzantine = participants.byzantine_among(senders, round).numpy()
+    byzantine = participants.scheduled_attackers(senders, round).numpy()
     receivers, messages = list_edges(received)
     counts = np.bincount(receivers, weights=byzantine[messages], minlength=peers).astype(np.int64)
     is_honest = ~participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()

@@ -95,7 +95,8 @@ class CohortSchedule:
         for seed, rounds in self.cohorts.items():
             federation = build_on_host(with_values(experiment, experiment={"seed": seed}))
             counts = (
-                federation.byzantine_among(torch.tensor(clients), round).sum() for round, clients in rounds.items()
+                federation.participants.scheduled_attackers(torch.tensor(clients), round).sum()
+                for round, clients in rounds.items()
             )
             max_by_seed.append(int(max(counts, default=0)))
         if not all(max_by_seed):
