@@ -27,8 +27,9 @@ from benchmarks.survival.participants import participants
 from fedgen import Experiment, Observer, RoundRecord, resume, run
 from fedgen.server.memory_plan import client_placement
 from fedgen.server.run.chaos import Chaos
-from fedgen.server.store import client_store, file_names
+from fedgen.server.store import file_names
 from fedgen.server.store.logs import read_lines
+from fedgen.server.store.per_client import client_store
 from fedgen.tracking.observer import Event
 
 

@@ -12,7 +12,6 @@ from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.contracts import Diagnostics
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
-from fedgen.tracking.record import COSTS, COUNTS
 
 GROUPS = ("honest", "byzantine")
 """The prefixes of a vector's two means."""
@@ -41,7 +40,7 @@ def diagnostics_of(rule: str, reported: Mapping[Any, Tensor], rows: int) -> Diag
     >>> diagnostics_of("rule", {"threshold": torch.tensor(0.5), "trust": torch.ones(2)}, rows=2).by_row
     {'trust': tensor([1., 1.], dtype=torch.float64)}
     """
-    diagnostics, taken = Diagnostics(), {*OF_EVERY_RULE, *OF_THE_LOG, *COSTS, *COUNTS}
+    diagnostics, taken = Diagnostics(), {*OF_EVERY_RULE, *OF_THE_LOG}
     for name, value in reported.items():
         if not (isinstance(name, str) and NAME.fullmatch(name)):
             raise FedgenError(

@@ -5,13 +5,13 @@ from math import isnan
 
 from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of, with_other_warnings
-from fedgen.server.compare.difference_texts import difference_cells
 from fedgen.server.compare.labels import label_of
 from fedgen.server.compare.latex_helpers import latex, latex_row, note_rows
-from fedgen.server.compare.paired_tests import Difference, differences_from_reference
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys, with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.runs import factor_in_files
+from fedgen.server.compare.significance.difference_texts import difference_cells
+from fedgen.server.compare.significance.paired_tests import Difference, differences_from_reference
 from fedgen.server.compare.table import SPREADS, Estimate, RunTable, Spread, all_runs
 from fedgen.server.compare.table_notes import reason_of, remarks, states_in
 from fedgen.server.formatting import align_columns, is_share, markdown, metric_label, printable

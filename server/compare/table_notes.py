@@ -12,7 +12,6 @@ from functools import partial
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
-from fedgen.server.compare.difference_texts import reference_notes
 from fedgen.server.compare.differences import UNSET, is_within
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import label_of, named_value, value_name
@@ -23,6 +22,7 @@ from fedgen.server.compare.round_means import is_round_mean
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, averaged_runs
 from fedgen.server.compare.shared_errors import without_cells
+from fedgen.server.compare.significance.difference_texts import reference_notes
 from fedgen.server.compare.stated_parameters import ATTACK, COMPONENTS, PARTITION, stated_components
 from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
 from fedgen.server.compare.weaknesses import describe_scoring

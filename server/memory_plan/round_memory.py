@@ -29,7 +29,7 @@ from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
 from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
 from fedgen.server.rounds.metrics.held_out_evaluation import PEERS_PER_TASK
-from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
+from fedgen.server.store.per_client.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 from fedgen.settings.stored_parts import engines_with
 from fedgen.training.engines.vmap import graph_bytes
 

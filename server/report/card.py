@@ -28,8 +28,8 @@ from fedgen.server.formatting import (
     metric_label,
     without_warnings,
 )
-from fedgen.server.store.client_values import by_client
 from fedgen.server.store.file_names import ENVIRONMENT, REPORT, RESOLVED, RESULT, STUDY
+from fedgen.server.store.per_client.client_values import by_client
 from fedgen.server.store.run_folder import resume_command
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.tracking.as_fractions import result_with_fractions

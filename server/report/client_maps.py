@@ -13,7 +13,7 @@ from fedgen.server.drawing.curves import round_bins
 from fedgen.server.drawing.plot import BELOW, BESIDE, GAP, ROUND, Axis, Plot, PlotFrame, name_axis, number_axis, room
 from fedgen.server.formatting import format_count, printable
 from fedgen.server.report.run_record import RunFolder
-from fedgen.server.store.client_values import EXCLUDED, WEIGHT, ClientValues, read_client_values
+from fedgen.server.store.per_client.client_values import EXCLUDED, WEIGHT, ClientValues, read_client_values
 from fedgen.settings.predicates import has_privacy
 
 MAX_MAPS = 6
@@ -30,7 +30,7 @@ CAPTIONS = {WEIGHT: "Weight that the rule gave each client", EXCLUDED: "Clients 
 
 
 @dataclass(frozen=True)
-class Block:
+class MapBlock:
     """The attackers or the honest clients, with means[rows, columns]; NaN where nobody has a value."""
 
     title: str
@@ -55,7 +55,7 @@ def client_maps(run: RunFolder) -> Iterator[Chart]:
             yield _chart(run, number, name, blocks)
 
 
-def _chart(run: RunFolder, number: int, name: str, blocks: list[Block]) -> Chart:
+def _chart(run: RunFolder, number: int, name: str, blocks: list[MapBlock]) -> Chart:
     shown = np.concatenate([block.means[~np.isnan(block.means)] for block in blocks])
     low, high = (0, 1) if name == EXCLUDED else np.quantile(shown, [0.01, 0.99], method="nearest")
     scale = f"The colour is faint at {low:.3g} and full at {high:.3g}."
@@ -67,7 +67,7 @@ def _chart(run: RunFolder, number: int, name: str, blocks: list[Block]) -> Chart
     return Chart(file_name, caption, _draw(run, blocks, low, high), f"{caption}, by round", note)
 
 
-def _blocks(run: RunFolder, values: ClientValues) -> list[Block]:
+def _blocks(run: RunFolder, values: ClientValues) -> list[MapBlock]:
     """Average the values over the rounds of each column. If attackers are redrawn, a client may be in both blocks."""
     _, columns = round_bins(run.rounds)
     column_of = {run.rounds[place]: column for column, places in enumerate(columns) for place in places}
@@ -83,7 +83,7 @@ def _blocks(run: RunFolder, values: ClientValues) -> list[Block]:
     return [_block(run, sums[side], counts[side], bool(side)) for side in (1, 0) if counts[side].any()]
 
 
-def _block(run: RunFolder, sums: NDArray[np.float64], counts: NDArray[np.float64], is_byzantine: bool) -> Block:
+def _block(run: RunFolder, sums: NDArray[np.float64], counts: NDArray[np.float64], is_byzantine: bool) -> MapBlock:
     clients = np.flatnonzero(counts.any(1))
     title = format_count(len(clients), "attacker") if is_byzantine else f"{len(clients):,} honest"
     if len(clients) <= MAX_ROWS:
@@ -96,10 +96,10 @@ def _block(run: RunFolder, sums: NDArray[np.float64], counts: NDArray[np.float64
         axis = Axis(MAX_ROWS - 0.5, -0.5, {})
     with np.errstate(invalid="ignore"):
         means = np.array([sums[row].sum(0) / counts[row].sum(0) for row in rows])
-    return Block(title, means, axis, is_byzantine)
+    return MapBlock(title, means, axis, is_byzantine)
 
 
-def _draw(run: RunFolder, blocks: list[Block], low: float, high: float) -> Canvas:
+def _draw(run: RunFolder, blocks: list[MapBlock], low: float, high: float) -> Canvas:
     edges, columns = round_bins(run.rounds)
     rounds = number_axis(edges, name=ROUND, whole=True, margin=0)
     cells = Axis(-0.5, len(columns) - 0.5, {})

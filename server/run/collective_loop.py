@@ -30,7 +30,7 @@ from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.session import Session
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.server.store.per_client.client_store import PIECE_BYTES
 from fedgen.server.store.pickled_objects import dumps
 from fedgen.tracking.record import Metrics, RoundRecord
 from fedgen.training.learner import Learner

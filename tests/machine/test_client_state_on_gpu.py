@@ -6,7 +6,7 @@ from tracer import Tracer
 
 from fedgen import Observer, resume, run
 from fedgen.server.memory_plan import client_placement
-from fedgen.server.store import client_store
+from fedgen.server.store.per_client import client_store
 from fedgen.training.engines.sequential import Sequential
 
 pytestmark = pytest.mark.extra

@@ -20,7 +20,7 @@ from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.session import Session
-from fedgen.server.store.client_store import ClientStore
+from fedgen.server.store.per_client.client_store import ClientStore
 from fedgen.tracking.record import Event, RoundRecord
 
 JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]

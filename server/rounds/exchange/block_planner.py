@@ -38,7 +38,7 @@ from fedgen.server.rounds.exchange.plan_results import (
     leaves_rows_on_node,
 )
 from fedgen.server.rounds.session import Session
-from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.server.store.per_client.client_store import PIECE_BYTES
 
 ANY_NODE = ""
 """Stands for the node of a block whose clients have no state on a particular node."""

@@ -20,7 +20,7 @@ from fedgen.server.pools.placement import (
 )
 from fedgen.server.pools.pool import FindPrefetches
 from fedgen.server.rounds.session import Session
-from fedgen.server.store.client_store import IN_MEMORY_BYTES
+from fedgen.server.store.per_client.client_store import IN_MEMORY_BYTES
 
 TINY_ROW_BYTES = 256
 """Rows up to this size, such as those of SPSA, are smaller than a reference and return to the coordinator."""

@@ -21,6 +21,7 @@ from fedgen.parameters import Array
 from fedgen.server.rounds.exchange.collect_results import NO_CLIENTS
 from fedgen.server.rounds.exchange.disarmed_attack import warn_if_disarmed_in_inboxes
 from fedgen.server.rounds.session import Session
+from fedgen.tracking.record import COSTS, COUNTS
 
 
 def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:
@@ -92,6 +93,8 @@ def check_reported_names(federation: Federation, numbers: Collection[str], metri
         return
     for logged_as in sorted(set(numbers) - OF_EVERY_RULE):
         name = re.sub("^(honest|byzantine)_(mixed_)?", "", logged_as)
+        if logged_as in (*COSTS, *COUNTS):
+            raise name_collision(rule.function.name, name, logged_as)
         if name in metrics or MetricName.of(name).measure in ("loss", *federation.measures):
             raise name_collision(rule.function.name, name, name)
 

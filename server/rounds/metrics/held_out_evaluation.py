@@ -29,7 +29,7 @@ from fedgen.server.rounds.metrics.undefined_metrics import (
 )
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.server.rounds.session import Session
-from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.server.store.per_client.client_store import PIECE_BYTES
 from fedgen.tracking.record import Metrics
 
 PEERS_PER_TASK = 64

@@ -29,9 +29,9 @@ from fedgen.server.run.notes.divergence import LOWER_RATE, describe_divergence
 from fedgen.server.run.notes.input_scale import advise_standardising
 from fedgen.server.run.observers import Observers
 from fedgen.server.store.checkpoint import RunState, digest
-from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT, STUDY
 from fedgen.server.store.logs import Journal, each_event
+from fedgen.server.store.per_client.client_store import Unreadable
 from fedgen.server.store.run_folder import needs_script, read_object, resume_command
 from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import Metrics, RoundRecord

@@ -28,8 +28,8 @@ from simulated_cluster import COORDINATOR, simulate
 
 from fedgen import Observer, RunStopped, resume, run
 from fedgen.clients import reduction
-from fedgen.server.store import client_store
 from fedgen.server.store.logs import read_lines
+from fedgen.server.store.per_client import client_store
 from fedgen.server.store.tensor_file import digest
 from fedgen.spsa import replica_tasks as replica
 

@@ -131,7 +131,7 @@ def home(tmp_path, monkeypatch):
     (home / "scale.txt").write_text("0.5")
     play_here(monkeypatch)
     monkeypatch.setattr("fedgen.server.study.study.Study.write", lambda study: None)
-    monkeypatch.setattr("fedgen.server.store.client_store.PACKED_BYTES", 0)
+    monkeypatch.setattr("fedgen.server.store.per_client.client_store.PACKED_BYTES", 0)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.syspath_prepend(home)
     yield home

@@ -43,7 +43,7 @@ def files_in(folder):
 @pytest.fixture
 def no_locks(monkeypatch):
     monkeypatch.setattr(fcntl, "flock", lambda *arguments: None)
-    monkeypatch.setattr("fedgen.server.store.client_store.PACKED_BYTES", 0)
+    monkeypatch.setattr("fedgen.server.store.per_client.client_store.PACKED_BYTES", 0)
 
 
 @pytest.mark.parametrize("round", [2, 4, 5], ids=["before a round", "before a checkpoint", "before the result"])

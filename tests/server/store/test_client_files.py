@@ -16,11 +16,12 @@ from fedgen import Experiment, Observer, Result, resume, run
 from fedgen.errors import FedgenError
 from fedgen.server.memory_plan import client_placement
 from fedgen.server.run.result import RunFailed
-from fedgen.server.store import checkpoint, client_store
+from fedgen.server.store import checkpoint
 from fedgen.server.store.checkpoint import CheckpointInfo, RunState
+from fedgen.server.store.per_client import client_store
 
 ROUNDS = 7
-LARGE = "from fedgen.server.store import client_store; client_store.IN_MEMORY_BYTES = 0; "
+LARGE = "from fedgen.server.store.per_client import client_store; client_store.IN_MEMORY_BYTES = 0; "
 NO_ROOM = "from fedgen.server.memory_plan import client_placement; client_placement.free_bytes = lambda: 0; "
 MODES: dict[str, dict[str, Any]] = {
     "star": {"federation": {"cohort": 4}, "training": {"steps": 1, "method": "scaffold"}},

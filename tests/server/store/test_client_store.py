@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedgen.parameters import Tensors
-from fedgen.server.store import client_store
-from fedgen.server.store.client_store import ClientStore
+from fedgen.server.store.per_client import client_store
+from fedgen.server.store.per_client.client_store import ClientStore
 from fedgen.server.store.tensor_file import digest
 
 COHORT = st.lists(st.integers(0, 8), min_size=1, max_size=6, unique=True)

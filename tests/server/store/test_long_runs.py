@@ -13,9 +13,10 @@ from stopping import StopAfter
 from fedgen import Result, RunStopped, resume, run
 from fedgen.errors import FedgenError, SettingError
 from fedgen.network.scheduling.churn import Churn
-from fedgen.server.store import checkpoint, client_store
-from fedgen.server.store.client_store import ClientStore
+from fedgen.server.store import checkpoint
 from fedgen.server.store.logs import each_event, read_events
+from fedgen.server.store.per_client import client_store
+from fedgen.server.store.per_client.client_store import ClientStore
 from fedgen.settings.sections import FaultsSection
 from fedgen.streams import Streams
 

@@ -12,7 +12,7 @@ from scipy import stats
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
-from fedgen.server.compare.paired_tests import holm
+from fedgen.server.compare.significance.paired_tests import holm
 
 METRICS = ["accuracy", "exclusion_recall", "threshold", "aggregate_seconds"]
 

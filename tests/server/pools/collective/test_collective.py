@@ -16,8 +16,8 @@ from forked_group import forking
 from fedgen import Experiment, Observer, RunFailed, RunStopped, SettingError, registry, resume, run
 from fedgen.server.pools.on_ray import ray_group, ray_supervisor
 from fedgen.server.run.loop_choice import check_federation
-from fedgen.server.store import client_store
 from fedgen.server.store.logs import read_lines
+from fedgen.server.store.per_client import client_store
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 

@@ -1,7 +1,7 @@
 """The cells and sentences with which tables show the differences from a reference."""
 
 from fedgen.evaluation.metric_names import in_words
-from fedgen.server.compare.paired_tests import Difference, differences_from_reference
+from fedgen.server.compare.significance.paired_tests import Difference, differences_from_reference
 from fedgen.server.compare.table import RunTable
 from fedgen.server.formatting import is_share
 

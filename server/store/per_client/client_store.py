@@ -26,7 +26,7 @@ from fedgen.files.shared.outages import reading, with_retries
 from fedgen.files.shared.ownership import check_owner
 from fedgen.machine.device import on_host, place_rows
 from fedgen.parameters import Array, Tensors
-from fedgen.server.store.client_pages import GpuTable, Pages
+from fedgen.server.store.per_client.client_pages import GpuTable, Pages
 from fedgen.server.store.tensor_file import Pieces
 
 
