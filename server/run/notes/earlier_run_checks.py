@@ -160,13 +160,15 @@ class _Comparison:
         # A sample with a duplicate among those that this run trains on would be known without the earlier run too.
         trained_now = ids.training_set[torch.cat(federation.shards).numpy()]
         if leaked := _count(ids.test_set, among=ids.trained_earlier, but_not=ids.training_set):
-            # Tables with few distinct values share rows by chance, as this run's training and test sets then do.
+            # Tables with few distinct values share rows by chance. Rows then also repeat within this run's own data.
+            own, counts = np.unique(np.concatenate([ids.training_set, ids.test_set]), return_counts=True)
+            repeated = own[counts > 1]
             size_ratio = max(1, len(ids.trained_earlier) / len(ids.training_set))
-            by_chance = int(np.isin(ids.test_set, ids.training_set).sum()) * size_ratio
+            by_chance = int(np.isin(ids.test_set, repeated).sum()) * size_ratio
             yield Problem(
                 f"{who} trained on {leaked:,} of this run's {len(ids.test_set):,} test samples, so the test metrics "
                 "are too optimistic; train it on data without them, with the same test set as here (data.dataset.test)",
-                refuses and leaked > by_chance,
+                refuses and _count(ids.test_set, among=ids.trained_earlier, but_not=repeated) > by_chance,
             )
         remedy = "set the same"
         if earlier.split_seed != federation.experiment.split_seed:
