@@ -93,9 +93,10 @@ class FunctionAttack(BaseAttack):
         """Convert what the function wants the attackers to send to [1, d] or [k, d], like the rows of matrix[n, d]."""
         sent, size = self.function.as_tensor(result, matrix.device), matrix.shape[1]
         if sent.shape not in ((size,), (1, size), (attackers, size)) or sent.is_complex():
+            past = "returned" if verb == "return" else "gave"
             raise FedgenError(
                 f"{self.function.name} must {verb} [{size}] numbers, or [{attackers}, {size}] with a row for each "
-                f"attacker; got {list(sent.shape)} of {sent.dtype}"
+                f"attacker; it {past} {list(sent.shape)} of {sent.dtype}"
             )
         return sent.to(matrix.dtype).reshape(-1, size)
 
