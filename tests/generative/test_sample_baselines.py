@@ -25,8 +25,10 @@ def test_the_leading_axes_have_the_bits_of_svd_lowrank(shape, dtype):
     deviations, axes = leading_axes(x, OWN_AXES)
     torch.manual_seed(0)
     _, values, vectors = torch.svd_lowrank(x, min(OWN_AXES + 10, *shape), niter=3)
-    assert torch.equal(deviations, values[:OWN_AXES] / len(x) ** 0.5)
-    assert torch.equal(axes, vectors.mT[:OWN_AXES])
+    # On Intel's CPUs, svd_lowrank itself has other last bits for this matrix if MKL's workspace has another address.
+    tolerance = 1e-10 if (shape, dtype) == ((40, 784), torch.float64) else 0
+    torch.testing.assert_close(deviations, values[:OWN_AXES] / len(x) ** 0.5, rtol=0, atol=tolerance)
+    torch.testing.assert_close(axes, vectors.mT[:OWN_AXES], rtol=0, atol=tolerance)
     assert axes.stride() == vectors.mT.stride()  # on which the rounding of later products depends
 
 
