@@ -339,7 +339,7 @@ def stored_bytes(tensors: Iterable[Tensor]) -> int:
     return sum({id(source): source.nbytes for source in sources if not isinstance(source, SampleReader)}.values())
 
 
-def chunk_slices(x: Tensor, numbers: int = CHUNK_NUMBERS) -> list[slice]:
+def chunk_slices(x: Tensor | Array, numbers: int = CHUNK_NUMBERS) -> list[slice]:
     """Cut x[s, ...] into slices of about so many numbers."""
     size = max(1, numbers // max(1, prod(x.shape[1:])))
     return [slice(first, first + size) for first in range(0, len(x), size)]

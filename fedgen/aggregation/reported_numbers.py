@@ -37,6 +37,7 @@ NAME = re.compile(r"(?!mixed_)\w+")
 def diagnostics_of(rule: str, reported: Mapping[Any, Tensor], rows: int) -> Diagnostics:
     """Sort what a function has reported into numbers and vectors. Raises FedgenError for a wrong name or shape.
 
+    >>> import torch
     >>> diagnostics_of("rule", {"threshold": torch.tensor(0.5), "trust": torch.ones(2)}, rows=2).by_row
     {'trust': tensor([1., 1.], dtype=torch.float64)}
     """
@@ -69,6 +70,7 @@ def name_collision(rule: str, name: str, metric: str) -> FedgenError:
 def group_means(by_row: Mapping[str, Tensor], byzantine: Tensor) -> dict[str, float]:
     """Average each vector [n] over the honest and the Byzantine rows bool[n], without the rows where it is NaN.
 
+    >>> import torch
     >>> group_means({"trust": torch.tensor([0.5, torch.nan, 0.25])}, torch.tensor([False, False, True]))
     {'honest_trust': 0.5, 'byzantine_trust': 0.25}
     """

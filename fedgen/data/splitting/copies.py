@@ -10,7 +10,6 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import replace
 from hashlib import blake2b
-from math import prod
 
 import numpy as np
 from torch import Tensor
@@ -19,7 +18,7 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import hash_rows, sample_hashes
 from fedgen.files.table import number
-from fedgen.lazy_samples import CHUNK_NUMBERS, SampleReader, is_random, reads_on_demand
+from fedgen.lazy_samples import SampleReader, chunk_slices, is_random, reads_on_demand
 
 FEWEST_INPUTS = 100
 """The number of distinct inputs below which samples are split singly."""
@@ -117,9 +116,8 @@ def number_images(images: Tensor | SampleReader) -> Array | None:
 def _read_rows(parts: Sequence[Tensor | Array]) -> Iterator[Array]:
     """Yield the flattened samples, a few at a time."""
     for part in parts:
-        size = max(1, CHUNK_NUMBERS // max(1, prod(part.shape[1:])))
-        for first in range(0, len(part), size):
-            chunk = np.asarray(part[first : first + size])
+        for rows in chunk_slices(part):
+            chunk = np.asarray(part[rows])
             yield chunk.reshape(len(chunk), -1)
 
 

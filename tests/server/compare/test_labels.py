@@ -42,7 +42,8 @@ def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind:
     assert len({*(row.labels[0] for row in table.rows)}) == len(values)
     assert {row.estimates["accuracy"].mean for row in table.rows} == {place / 100 for place in range(len(values))}
     [drawn] = figures(table, [("training.extra",)])
-    assert len(set(texts(drawn.canvas, "start"))) == len(values)
+    legend = " ".join(texts(drawn.canvas, "start"))  # in which a long name has several lines
+    assert len({name.strip() for name in legend.split("extra ")[1:]}) == len(values)
     choice = choice_of(with_settings(several), "validation_accuracy", ["training.extra"])
     assert [run.folder for run in choice.runs] == [several[-1].folder]
     assert len(choice.others) == len(values) - 1
