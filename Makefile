@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run style lint test extras extratest gputest oldesttest newesttest releasetest tiers reference docs clean
+.PHONY: help setup run style lint test extras gputest oldesttest newesttest releasetest reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -35,7 +35,7 @@ ALIVE = while sleep $(EVERY) > /dev/null 2>&1 && kill -0 $$$$ 2> /dev/null; do \
 help: ## explain the targets (a bare make)
 	@echo "fedgen: make TARGET [VARIABLE=value]"
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Variables: PYTHON=path of the Python 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, NEWEST"
+	@echo "Variables: PYTHON=path of the Python 3.14 that setup uses, DATA, KUBERAY, TIER, ONLY, EXAMPLES, NEWEST"
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
 
@@ -66,17 +66,31 @@ lint: style ## check style, format and types
 
 FOLDERS = $(if $(DATA),FEDGEN_DATA_DIR="$$(cd '$(DATA)' && pwd)" && export FEDGEN_DATA_DIR &&) \
   $(if $(KUBERAY),FEDGEN_KUBERAY_DIR="$$(cd '$(KUBERAY)' && pwd)" && export FEDGEN_KUBERAY_DIR &&)
-COST_LOG := .venv/costs.jsonl
 # A test that hangs fails with its stack. A crash ends the run: xdist can wait forever after it has replaced a worker.
-PARALLEL := --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(if $(SLOW)$(PASSED),3600,900) --durations 30
-# Only releasetest sets PASSED.
-RELEASE = $(if $(PASSED),--passed-log=$(PASSED) -rfEs $(if $(SLOW),,--release))
-PYTEST := -m pytest -n auto --maxprocesses 4 $(PARALLEL) --cost-log=$(COST_LOG)
+PARALLEL = --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(TIMEOUT_S) --durations 30
+PYTEST = -m pytest -n auto --maxprocesses 4 $(PARALLEL)
 
-test: style ## check the style, then run the quick tests: DATA=DIR and SLOW=1 add more (CONTRIBUTING.md)
-	$(FOLDERS) $(BIN)/python $(PYTEST) $(if $(SLOW),-m '')
+# What each TIER runs (tests/README.md). The tier ci includes the quick tests, so that CI collects the tests only once.
+TIER := quick
+EXAMPLES := 20
+CASES_quick = -m 'not ci and not release'
+CASES_ci = -m 'not release' -rfEs
+CASES_release = -m 'release or hypothesis' -rfEs --examples $(EXAMPLES) --passed-log=.venv/passed-$(STATE_OF_CODE).txt
+CASES = $(or $(CASES_$(TIER)),$(error TIER is quick, ci or release, but not $(TIER)))
+TIMEOUT_S = $(if $(filter release,$(TIER)),3600,900)
+IS_LATER_TIER = $(filter-out quick,$(TIER))
+AND_ONLY = $(if $(ONLY), and ($(ONLY)))
 
-# The extras get an environment of their own that sees .venv, so that `make test` runs without them.
+# The log of passed cases is named by the commit and the uncommitted changes, so any edit starts the release test anew.
+UNTRACKED_CODE := git ls-files --others --exclude-standard '*.py' | git hash-object --stdin-paths
+STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; $(UNTRACKED_CODE); } | git hash-object --stdin | cut -c 1-12)
+
+WITH_EXTRAS = FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" $(EXTRAS)/bin/python
+
+test: style $(if $(IS_LATER_TIER),extras) ## check the style, then run the quick tests; TIER=ci adds the rest of CI, with the extras
+	$(FOLDERS) $(if $(IS_LATER_TIER),$(WITH_EXTRAS),$(BIN)/python) $(PYTEST) $(CASES) -k 'not needs_gpu$(AND_ONLY)'
+
+# The extras get an environment of their own that sees .venv, so that the quick tests need not wait for them.
 EXTRAS := .venv/extras
 define SEE_PACKAGES_OF
 	$(1)/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
@@ -104,14 +118,7 @@ $(JOBS)/.installed: $(STAMP)
 	$(COMPILE) $(JOBS)/lib || true
 	@touch $@
 
-MARKERS := (extra or slow or cluster or notebook or prometheus or site or track or transformers or triton) \
-  and not (container or gpu or install or slurm)
-
 extras: $(EXTRAS)/.installed $(JOBS)/.installed
-
-extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
-	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
-	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(or $(RELEASE),$(if $(SLOW),,--short))
 
 # Only the GPU tests have torchvision, so that all others show it to be optional.
 GPU := .venv/gpu
@@ -123,16 +130,16 @@ $(GPU)/.installed: $(EXTRAS)/.installed
 
 HAS_GPU := python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'
 
-gputest: $(GPU)/.installed ## run the GPU tests, on emulated GPUs if there are none; needs a CUDA build of torch
+GPU_FILES = tests/gpu $$(grep -rlE --include 'test_*.py' --exclude-dir gpu --exclude-dir project 'on_both|needs\("gpu"' tests)
+
+gputest: TIER := ci
+gputest: $(GPU)/.installed ## run the GPU tests of CI, on emulated GPUs if there are none; needs a CUDA build of torch
 	$(FOLDERS) export PATH="$$PWD/$(GPU)/bin:$$PATH" && \
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
-	  -m 'gpu$(if $(ONLY), and ($(ONLY)))' $(RELEASE)
+	  $(CASES) -k 'needs_gpu$(AND_ONLY)' $(GPU_FILES)
 
-# The log of passed cases is named by the commit, the uncommitted changes and SLOW, so any edit starts the test anew.
-UNTRACKED_CODE := git ls-files --others --exclude-standard '*.py' | git hash-object --stdin-paths
-STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; $(UNTRACKED_CODE); echo '$(SLOW)'; } | git hash-object --stdin | cut -c 1-12)
-releasetest: ## run what .ci/run leaves out, in about four hours on two cores, or with SLOW=1 every case; continues where it stopped
-	$(MAKE) -k extratest gputest MARKERS='not gpu' PASSED=.venv/passed-$(STATE_OF_CODE).txt
+releasetest: ## run what .ci/run leaves out, which takes hours; continues where it stopped
+	$(MAKE) -k test gputest TIER=release
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 # It compiles the packages, as the tests would take the SyntaxWarning of a first import for an error.
@@ -143,7 +150,7 @@ define TEST_WITH
 	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3)
 	$(BIN)/uv pip install -q --compile-bytecode --python .venv/$@ $(2) -e '.[dev,hub,notebook,quantisation,timm,track]'
 	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3) \
-	  -m '(notebook or track or transformers) and not (cluster or container or gpu or install or slurm)' --short
+	  -m 'not release' -k '(needs_hub or needs_notebook or needs_track) and not (needs_cluster or needs_gpu)'
 endef
 
 # Pins each lower bound, so that the installation fails where a resolver would choose a later version.
@@ -156,9 +163,6 @@ oldesttest: setup .venv/oldest.txt ## run the quick tests and those of the extra
 
 newesttest: setup ## run the quick tests and those of the extras with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST))
-
-tiers: setup ## move cases between make test and make extratest, by the times of at least two runs
-	$(BIN)/python -m pytest -q --update-tiers=$(COST_LOG)
 
 reference: setup ## regenerate the tables of docs/reference and the texts of `fedgen init` and `fedgen list`
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py

@@ -2,7 +2,6 @@
 
 import gc
 import hashlib
-import json
 import os
 import resource
 import sys
@@ -11,21 +10,19 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import covering
 import installed_snapshots
-import missing_extras
+import needs
 import networks
 import pretended
 import pytest
 import tiers
 import torch
 from bug_log import ADVICE, BugLog
-from hypothesis import is_hypothesis_test, settings
+from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from named_tests import NamedTests
 from passed_log import PassedLog
@@ -45,148 +42,51 @@ from fedgen.server.run.resuming import run_record
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
 
-settings.register_profile("fedgen", deadline=None, derandomize=True, max_examples=10)
-settings.register_profile("slow", settings.get_profile("fedgen"), derandomize=False, max_examples=100)
-settings.register_profile("release", settings.get_profile("slow"), max_examples=20)
-
-LARGE_PRODUCT = 20
-"""The number of cases from which the release test runs only a covering set of a cross product."""
-
-LONG_MARKERS = ("cluster", "container", "install", "long", "participants", "ray", "slurm", "triton")
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
-    parser.addoption("--release", action="store_true", help="run what CI leaves out, with covering sets of products")
+    parser.addoption("--examples", type=int, help="draw this many random Hypothesis examples, instead of 10 fixed ones")
     parser.addoption("--passed-log", type=Path, help="append the cases that pass to this file, and skip those in it")
-    parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make tiers`")
-    parser.addoption("--update-tiers", type=Path, help="rewrite tests/tiers.json from this cost log, and run no test")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Hypothesis tries a few fixed examples, and more and random ones when all slow tests run."""
-    # It would mix the constants of all imported source files into the examples, which would change with every commit.
+    # Hypothesis would mix the constants of all imported source files into the examples, which every commit changes.
     providers._get_local_constants = lambda: providers._local_constants
-    is_short = "not slow" in config.option.markexpr or config.option.short
-    settings.load_profile("release" if config.option.release else "fedgen" if is_short else "slow")
-    config.pluginmanager.register(NamedTests(config, later_commands))
-    config.pluginmanager.register(missing_extras)
-    config.pluginmanager.register(installed_snapshots)
+    examples = config.option.examples
+    settings.register_profile("fedgen", deadline=None, derandomize=not examples, max_examples=examples or 10)
+    settings.load_profile("fedgen")
+    for plugin in (tiers, needs, NamedTests(config, tiers.later_commands), installed_snapshots):
+        config.pluginmanager.register(plugin)
     if config.option.passed_log:
         config.pluginmanager.register(PassedLog(config.option.passed_log.resolve()))
-    if config.option.cost_log and is_short:  # more examples would make a Hypothesis test look slow
-        config.pluginmanager.register(tiers.CostLog(config.option.cost_log.resolve()))
-
-
-def is_in_short_form(item: pytest.Item) -> bool:
-    """Whether --short keeps a test. Of a slow one, it keeps the cases that its `short` markers name.
-
-    Without such a marker, a slow test runs whole, but a case that is marked slow by itself does not.
-    """
-    if not item.get_closest_marker("slow"):
-        return True
-    if item.get_closest_marker("exhaustive"):
-        return False
-    if chosen := list(item.iter_markers("short")):
-        return any(is_named(item, marker) for marker in chosen)
-    return not (hasattr(item, "callspec") and any(marker.name == "slow" for marker in item.callspec.marks))
-
-
-def select_short_form(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return the cases that --short keeps. Of a cross product, these are a covering set."""
-    selected = set(filter(is_in_short_form, items))
-    for cases in covering.cross_products(items):
-        allowed = {covering.values_of(item): item for item in cases if not item.get_closest_marker("exhaustive")}
-        required = [values for values, item in allowed.items() if is_required(item)]
-        selected.difference_update(cases)
-        selected.update(allowed[values] for values in covering.covering_set(allowed, required))
-    return [item for item in items if item in selected]
-
-
-def select_release_form(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return the cases that --release keeps: those that CI leaves out, and those that draw Hypothesis examples."""
-    in_ci = {item for item in select_short_form(items) if not is_never_in_ci(item)}
-    selected = {item for item in items if not item.get_closest_marker("whole_product")}
-    for cases in covering.cross_products(items, covering.arguments_of):
-        if len(cases) >= LARGE_PRODUCT:
-            by_values = {covering.arguments_of(item): item for item in cases}
-            required = [values for values, item in by_values.items() if item in in_ci]
-            selected.difference_update(cases)
-            selected.update(by_values[values] for values in covering.covering_set(by_values, required))
-    # Hypothesis adds its marker only after this selection.
-    selected -= {item for item in in_ci if not is_hypothesis_test(getattr(item, "obj", None))}
-    return [item for item in items if item in selected]
-
-
-def later_commands(items: list[pytest.Item]) -> dict[pytest.Item, str]:
-    """Return the command that runs each case which `make test` leaves out."""
-    in_ci = {item for item in select_short_form(items) if not is_never_in_ci(item)}
-    in_release = set(select_release_form(items))
-
-    def command_of(item: pytest.Item) -> str:
-        if item.get_closest_marker("gpu"):
-            return "make gputest"
-        if item in in_ci:
-            return "make extratest"
-        return "make releasetest" if item in in_release else "make releasetest SLOW=1"
-
-    later = ("slow", "extra", "cluster", "gpu")
-    return {item: command_of(item) for item in items if any(map(item.get_closest_marker, later))}
-
-
-def is_never_in_ci(item: pytest.Item) -> bool:
-    """Whether the marker expressions of .ci/run exclude a case."""
-    markers = {marker.name for marker in item.iter_markers()}
-    return bool(markers & {"container", "install", "slurm"} or ("gpu" in markers and markers & {"slow", "extra"}))
-
-
-def is_required(item: pytest.Item) -> bool:
-    """Whether a case of a cross product runs in any case: `make test` has it, or a `short` marker names it."""
-    is_quick = not any(map(item.get_closest_marker, ("extra", "slow")))
-    return is_quick or any(is_named(item, marker) for marker in item.iter_markers("short"))
-
-
-def is_named(item: pytest.Item, short: pytest.Mark) -> bool:
-    return all(item.callspec.params[name] == value for name, value in short.kwargs.items())
-
-
-def check_short_markers(items: list[pytest.Item]) -> None:
-    """Refuse a `short` marker that names no case of CI, which would silently leave its test out."""
-    named: dict[str, bool] = {}
-    for item in items:
-        for marker in item.iter_markers("short"):
-            key = f"{item.nodeid.partition('[')[0]} {marker.kwargs}"
-            named[key] = named.get(key, False) or (is_named(item, marker) and not item.get_closest_marker("exhaustive"))
-    if unknown := [key for key, found in named.items() if not found]:
-        raise pytest.UsageError(f"the marker short names no case, or only release cases: {'; '.join(unknown)}")
 
 
 def group_of(item: pytest.Item) -> str:
     """Name the tests that run in one process with this one: all that share a Ray, or else those of its file."""
-    return "ray" if item.get_closest_marker("ray") else item.nodeid.partition("::")[0]
+    return "ray" if "ray" in needs.needs_of(item) else item.nodeid.partition("::")[0]
+
+
+def is_long(item: pytest.Item) -> bool:
+    """Whether a case may take minutes: it follows a user through whole programs, or starts services."""
+    return item.path.parent.name == "journeys" or bool(needs.needs_of(item) & needs.SERVICES)
 
 
 def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Start with the groups whose cases take minutes, then the largest, so that none runs alone at the end."""
-    long = {group_of(item) for item in items if any(map(item.get_closest_marker, LONG_MARKERS))}
+    """Start with the groups whose cases take minutes, then the costliest, so that none runs alone at the end."""
+    long = {group_of(item) for item in items if is_long(item)}
+    costly_cases = Counter(group_of(item) for item in items if tiers.tier_of(item) != "quick")
     sizes = Counter(map(group_of, items))
-    return sorted(items, key=lambda item: (group_of(item) not in long, -sizes[group_of(item)]))
+
+    def place(item: pytest.Item) -> tuple[bool, int, int]:
+        group = group_of(item)
+        return group not in long, -costly_cases[group], -sizes[group]
+
+    return sorted(items, key=place)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """Apply the tiers, --short and --release, and group the tests for --dist loadgroup."""
-    if config.option.update_tiers:
-        pytest.exit(tiers.update_table(items, config.option.update_tiers), returncode=0)
-    tiers.assign_tiers(items, json.loads(tiers.TABLE.read_text()))
-    if config.option.short:
-        check_short_markers(items)
-        items[:] = select_short_form(items)
-    elif config.option.release:
-        items[:] = select_release_form(items)
+    """Group the tests for --dist loadgroup."""
     for item in items:
-        if "cluster" in getattr(item, "fixturenames", ()):
-            item.add_marker("ray")
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group_of(item)))
     yield
@@ -211,10 +111,8 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+def pytest_runtest_setup() -> Generator[None]:
     """Seed the fixtures, with a seed that tests do not choose themselves."""
-    if item.get_closest_marker("transformers") and find_spec("transformers") is None:
-        pytest.skip('pip install ".[hub]" runs this test')
     with seeded_randomness(1_000_001):
         yield
 
@@ -236,7 +134,7 @@ def pytest_runtest_teardown(nextitem: pytest.Item | None) -> Generator[None]:
     try:
         yield
     finally:
-        if SHARED_RAY and not (nextitem and nextitem.get_closest_marker("ray")):
+        if SHARED_RAY and not (nextitem and "ray" in needs.needs_of(nextitem)):
             SHARED_RAY.pop().close()
 
 
@@ -337,16 +235,9 @@ def cache_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.fixture
 def data_dir(request: pytest.FixtureRequest) -> Path:
-    """The data directory, which holds the files that the test names: @pytest.mark.data("mnist/mnist.npz")."""
-    marker = request.node.get_closest_marker("data")
-    assert marker is not None, "a test that uses data_dir is marked data, with the files it reads"
-    setting = os.environ.get("FEDGEN_DATA_DIR")
-    if not setting:
-        pytest.skip("FEDGEN_DATA_DIR is not set; give make DATA=DIR to run this test")
-    for name in marker.args:
-        if not (Path(setting) / name).exists():
-            pytest.skip(f"FEDGEN_DATA_DIR={setting} does not hold {name}")
-    return Path(setting)
+    """The data directory, with the files that the test names: @pytest.mark.needs(data=["mnist/mnist.npz"])."""
+    assert "data" in needs.needs_of(request.node), "a test that uses data_dir names the files that it needs"
+    return Path(os.environ["FEDGEN_DATA_DIR"])
 
 
 @pytest.fixture(scope="session")
@@ -424,8 +315,8 @@ def forks_trusted_again() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def shared_ray(request: pytest.FixtureRequest) -> None:
-    """Consecutive tests with the marker `ray` share one Ray of four CPUs, and its workers."""
-    if request.node.get_closest_marker("ray"):
+    """Consecutive tests with `needs("ray")` share one Ray of four CPUs, and its workers."""
+    if "ray" in needs.needs_of(request.node):
         from fedgen.server.pools.on_ray.ray_cluster import connect
         from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
@@ -457,17 +348,15 @@ def without_temporary_modules(tmp_path_factory: pytest.TempPathFactory) -> Itera
             del sys.modules[name]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def without_searched_folders() -> Iterator[None]:
-    """Forget the folders of a file's experiments, in which later tests would find files that they expect to miss."""
+def forget_searched_folders() -> Iterator[None]:
+    """Forget the folders of experiments, in which later tests would find files of the same names as their own."""
     before = [*registry._SEARCHED]
     yield
     registry._SEARCHED[:] = before
 
 
-@pytest.fixture
-def cluster() -> None:
-    """The same as the marker `ray`."""
+folders_of_file = pytest.fixture(forget_searched_folders, scope="module", autouse=True, name="folders_of_file")
+folders_of_test = pytest.fixture(forget_searched_folders, autouse=True, name="folders_of_test")
 
 
 @pytest.fixture(scope="module")
@@ -557,7 +446,7 @@ def two_gpus(gpu: torch.device, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
     connection.leave()
 
 
-REAL = [pytest.param("real", marks=pytest.mark.gpu)] if torch.cuda.is_available() else []
+REAL = [pytest.param("real", marks=[pytest.mark.needs("gpu"), pytest.mark.ci])] if torch.cuda.is_available() else []
 
 
 @pytest.fixture(params=["pretended", *REAL])

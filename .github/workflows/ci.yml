@@ -1,4 +1,4 @@
-# The targets of .ci/run in parallel jobs, the oldest and newest versions, macOS, and every week all exhaustive tests.
+# The targets of .ci/run in parallel jobs, the oldest and newest versions, macOS, and every week the release test.
 name: CI
 
 on:
@@ -20,6 +20,7 @@ env:
   # PyTorch's CPU builds: the CUDA builds on PyPI are large, and only the job gpu needs them.
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
   UV_TORCH_BACKEND: cpu
+  TIER: ${{ github.event_name == 'schedule' && 'release' || 'ci' }}
 
 jobs:
   quick:
@@ -52,7 +53,7 @@ jobs:
       - run: make setup
       - run: .venv/bin/mypy --platform darwin
       - run: make run
-      - run: .venv/bin/pytest -m '' tests/machine/test_without_linux.py tests/project/test_wheel.py
+      - run: .venv/bin/pytest -m '' tests/machine/test_without_linux.py tests/journeys/test_wheel.py tests/project/test_sources.py
 
   # The CUDA build of torch on emulated GPUs.
   gpu:
@@ -66,9 +67,8 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet # makes room for 5.6 GB
-      - run: make gputest "ONLY=$ONLY"
+      - run: make gputest "TIER=$TIER" EXAMPLES=100
         env:
-          ONLY: ${{ github.event_name != 'schedule' && 'not slow and not extra' || '' }}
           PIP_EXTRA_INDEX_URL: ""
 
   extra:
@@ -78,13 +78,13 @@ jobs:
       fail-fast: false
       matrix:
         only:
-          - cluster or participants
-          - ray and not (cluster or participants)
-          - not (ray or cluster or participants)
+          - needs_cluster or needs_superlink
+          - needs_ray and not (needs_cluster or needs_superlink)
+          - not (needs_ray or needs_cluster or needs_superlink)
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # tests/project/test_release_results.py runs the code of the last release
+          fetch-depth: 0 # some tests run the code of the last release
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
@@ -95,7 +95,7 @@ jobs:
           sudo apt-get update -qq
           sudo apt-get install -qq --no-install-recommends iproute2 nginx-light prometheus prometheus-pushgateway
       # Network namespaces need root.
-      - run: sudo --preserve-env env "PATH=$PATH" make extratest "ONLY=$ONLY" "SLOW=$SLOW"
+      - run: sudo --preserve-env env "PATH=$PATH" make test "TIER=$TIER" EXAMPLES=100 "ONLY=($ONLY) and not ($LEFT_OUT)"
         env:
           ONLY: ${{ matrix.only }}
-          SLOW: ${{ github.event_name == 'schedule' && '1' || '' }}
+          LEFT_OUT: needs_container or needs_package_index or needs_slurm

@@ -291,6 +291,7 @@ FORGED = [
 ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("lie", "reason"), FORGED, ids=str)
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
 def test_an_invalid_update_rejects_only_its_sender(
@@ -331,6 +332,8 @@ REASONS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("attack", GARBAGE, ids=lambda attack: attack["kind"])
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
 def test_every_kind_of_garbage_is_rejected_with_its_reason(
@@ -348,6 +351,8 @@ def test_every_kind_of_garbage_is_rejected_with_its_reason(
         assert torch.equal(rows, honest[others]), "encoding and decoding change no bit of who is honest"
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["cs_plus", "learned_weights", "meamed", "monna", "normalised_mean", "phocas"])
 @pytest.mark.parametrize("rule", members("rule"))
 def test_no_rule_sees_any_garbage(
     rule: str, parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -374,6 +379,8 @@ def test_no_rule_sees_any_garbage(
         assert REASONS[GARBAGE[event["client"]]["kind"]] in event["reason"]
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("attack", ["rubbish", "rubbish_from_all"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_a_round_with_garbage_and_honest_updates_is_not_skipped(
@@ -396,6 +403,7 @@ def test_a_round_with_garbage_and_honest_updates_is_not_skipped(
     assert {event["reason"] for event in rejected} == {"update is not finite"}
 
 
+@pytest.mark.ci
 def test_a_round_of_garbage_alone_is_skipped_and_keeps_the_state(
     parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -411,6 +419,7 @@ def test_a_round_of_garbage_alone_is_skipped_and_keeps_the_state(
     assert [record["skipped"] for record in read_lines(result.folder / "metrics.jsonl")] == [True, True]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("lr", "reason"), [(3e38, "update is not finite"), (1e20, "is above aggregation.norm_limit")])
 def test_a_run_whose_training_diverges_says_what_to_do(
     lr: float, reason: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -423,6 +432,7 @@ def test_a_run_whose_training_diverges_says_what_to_do(
         assert "lower training.optimizer.lr or set training.clip_norm" in message
 
 
+@pytest.mark.ci
 def test_resampled_attackers_are_logged_every_round(
     parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -476,6 +486,7 @@ def test_client_state_is_kept_for_admitted_clients_only(
     session.journal.close()
 
 
+@pytest.mark.ci
 def test_a_skipped_round_keeps_no_client_state(parts: None, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     session = session_of(
         tiny(
@@ -495,7 +506,7 @@ def test_a_skipped_round_keeps_no_client_state(parts: None, tiny: Callable[..., 
     session.journal.close()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_exception_fails_only_its_own_client(fragile: Callable[..., Experiment]) -> None:
     experiment = fragile()
     federation = Federation(experiment)
@@ -510,6 +521,7 @@ def test_an_exception_fails_only_its_own_client(fragile: Callable[..., Experimen
     assert torch.equal(rows, expected[others])
 
 
+@pytest.mark.ci
 def test_where_every_client_of_a_block_fails_its_report_is_empty(fragile: Callable[..., Experiment]) -> None:
     report, rows = one_block(fragile(model={"name": "fragile_model:Broken"}))
     assert report.failed == dict.fromkeys(range(8), "fragile_model.py:24: ValueError: cannot train")
@@ -535,7 +547,7 @@ def test_a_defect_of_a_method_is_not_blamed_on_clients(tiny: Callable[..., Exper
         one_block(tiny(), federation=federation)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_run_with_a_failing_client_is_degraded_and_says_why(
     fragile: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -557,6 +569,7 @@ def test_a_run_with_a_failing_client_is_degraded_and_says_why(
     assert json.loads((result.folder / "result.json").read_text())["state"] == "degraded"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "position",
     [

@@ -27,7 +27,6 @@ def context(n: int, f: int) -> Context:
     return Context(torch.zeros(3), Layout({"row": (3,)}), torch.arange(n), f)
 
 
-@pytest.mark.quick
 @example(2, 5, 1, "median")
 @given(st.integers(0, 6), st.integers(0, 12), st.integers(0, 8), st.sampled_from(["median", "krum", "mean", "bulyan"]))
 @settings(max_examples=100)
@@ -61,6 +60,8 @@ def hospitals(tiny: Callable[..., Experiment], mode: str, f: int, rejected: list
     )
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize(
     ("f", "rejected", "lowered"),
@@ -97,6 +98,7 @@ class ThreeGroups(LocalSgd):
         return state
 
 
+@pytest.mark.ci
 def test_the_event_has_the_lowest_f_of_all_groups(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:

@@ -40,6 +40,7 @@ def inboxes():
     return rows
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "parameters"), RULES)
 def test_the_result_for_an_inbox_does_not_depend_on_its_batch(name, parameters):
     rule, rows = registry.build("rule", name, parameters), inboxes()
@@ -55,6 +56,8 @@ def optimised(attack):
     return {"byzantine": {"clients": 2, "per_neighbour": True, "attack": {"name": attack, "optimize": True}}}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["aggregation3-tables3"])
 @pytest.mark.parametrize(
     ("aggregation", "tables"),
     [
@@ -89,6 +92,7 @@ def count_batches(rule, monkeypatch):
     return sizes
 
 
+@pytest.mark.release
 def test_a_block_takes_one_call_and_its_searches_eight(tiny, run_in, monkeypatch):
     sizes = count_batches(Flag, monkeypatch)
     run_in(tiny(**GOSSIP, aggregation={"rule": "flag", "f": 2}, **optimised("alie")))
@@ -104,6 +108,7 @@ class OnlyTheFirst(Voices):
         return weighing
 
 
+@pytest.mark.release
 def test_a_custom_subclass_gets_one_inbox_at_a_time(tiny, run_in, monkeypatch):
     sizes = count_batches(Voices, monkeypatch)
     result = run_in(tiny(**GOSSIP, aggregation={"rule": OnlyTheFirst, "f": 1}))
@@ -111,6 +116,7 @@ def test_a_custom_subclass_gets_one_inbox_at_a_time(tiny, run_in, monkeypatch):
     assert result.records[-1].aggregation["excluded"] == 5
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("norm", ["none", "batch"])
 def test_a_gpu_is_waited_for_as_often_with_more_inboxes(norm, tiny, run_in, monkeypatch):
     waits, merge_peers = [], merge_workers.merge_peers

@@ -58,6 +58,7 @@ def rows_of(federation: Federation) -> Tensor:
     return rows
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("wrappers", [(), ("variance_correction",)])
 @pytest.mark.parametrize("rule", ["mean", "median", "krum"])
 def test_peers_merge_as_the_reference_of_one_receiver_says(rule: str, wrappers: tuple[str, ...]) -> None:
@@ -110,6 +111,7 @@ def test_running_statistics_are_averaged() -> None:
     assert not torch.allclose(result[:4], sent.mean(0)[:4] - own[0, :4])
 
 
+@pytest.mark.ci
 def test_a_round_sums_the_deltas_of_local_training(run_in: Callable[..., Result]) -> None:
     federation = Federation(summing())
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
@@ -127,6 +129,7 @@ def test_a_round_sums_the_deltas_of_local_training(run_in: Callable[..., Result]
     assert record["bytes"]["up"] == record["messages"] * 2 * 4 * layout.size
 
 
+@pytest.mark.ci
 def test_in_virtual_time_a_change_is_summed_once(run_in: Callable[..., Result]) -> None:
     """Whoever has merged, and not trained since, has nothing left to add."""
     result = run_in(summing(federation={"rounds": 30}, gossip={"clock": "events"}))

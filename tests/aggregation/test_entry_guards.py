@@ -71,7 +71,7 @@ def test_a_huge_statistic_is_rejected():
     torch.testing.assert_close(result.aggregate["running_var"], torch.ones(2))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("overflows", [1, 2])
 def test_the_ddp_hook_passes_an_overflow_of_more_than_f_ranks_on(overflows, monkeypatch):
     rows = random_rows(5)

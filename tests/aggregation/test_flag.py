@@ -17,6 +17,7 @@ def draw_updates(n, d, seed):
     return np.random.default_rng(seed).normal(size=(n, d)) + 0.5
 
 
+@pytest.mark.ci
 @given(
     n=st.integers(2, 12),
     d=st.integers(13, 40),
@@ -33,6 +34,7 @@ def test_the_gram_form_equals_the_singular_value_form(n, d, form, length, iterat
     np.testing.assert_allclose(aggregate, plain_flag(updates, **parameters), rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.ci
 @given(
     n=st.integers(2, 8),
     d=st.integers(9, 30),
@@ -75,14 +77,12 @@ def test_uniform_noise_shifts_the_weighted_form_less_than_the_unit_form(noise_sc
     assert abs(weighted_shift) < max_ratio * unit_shift
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("parameters", [{}, {"rank": 2, "length": "unit"}, {"iterations": 3, "form": "paper"}])
 def test_the_rank_and_the_iterations_are_those_of_the_singular_value_form(parameters):
     updates = draw_updates(8, 20, seed=3)
     np.testing.assert_allclose(Flag(**parameters)(updates).aggregate, plain_flag(updates, **parameters), atol=1e-9)
 
 
-@pytest.mark.quick
 def test_the_weighted_form_leaves_excluded_updates_out_of_its_subspace_and_its_norm():
     updates = draw_updates(10, 30, seed=4)
     updates[:2] *= 1e3

@@ -44,6 +44,7 @@ ATTACKS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [600, 2 * WIDTH + 5])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_attackers_are_excluded(attack, size):
@@ -101,6 +102,7 @@ def test_a_large_client_keeps_its_status_until_its_direction_is_unusual(common, 
     assert (last_result(History(inner=Mean(), window=5), updates).coefficients[0] == 0) == is_excluded
 
 
+@pytest.mark.ci
 def test_two_clients_with_similar_innovations_are_no_copies():
     def similar(rows, noise):
         return rows[:F] + 1.5 * noise[0]
@@ -163,6 +165,7 @@ def test_scores_equal_their_formulas(group):
     np.testing.assert_allclose(scores_of(updates, previous, group), expected, atol=1e-12)
 
 
+@pytest.mark.ci
 def test_auto_excludes_sign_flips_in_a_run(tiny, run_in):
     experiment = tiny(
         data={"partition": {"name": "dirichlet", "alpha": 0.3}},

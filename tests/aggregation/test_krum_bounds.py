@@ -52,6 +52,7 @@ def _multiplied_by(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
+@pytest.mark.ci
 @needs_kernels
 @given(st.integers(1, 30), st.integers(0, 5_000), st.booleans(), st.integers(0, 10_000))
 @settings(max_examples=100, deadline=None)
@@ -80,6 +81,7 @@ def of_float64(rows: LocalRows) -> Array:
 cases = given(st.sampled_from(KINDS), st.integers(5, 12), st.integers(1, 700), st.integers(0, 10_000))
 
 
+@pytest.mark.ci
 @cases
 @settings(max_examples=150, deadline=None)
 def test_the_distances_of_float64_lie_between_the_bounds(kind: str, n: int, d: int, seed: int) -> None:
@@ -91,7 +93,7 @@ def test_the_distances_of_float64_lie_between_the_bounds(kind: str, n: int, d: i
         assert (exact <= found.high).all()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @cases
 @example("near", 9, 700, 1)
 @settings(max_examples=250, deadline=None)
@@ -102,6 +104,8 @@ def test_chosen_rows_are_those_of_float64(kind: str, n: int, d: int, seed: int) 
         assert found is None or set(found.rows) == set(krum_order(of_float64(rows), f)[:count])
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("rule", [Krum(), MultiKrum(), MultiKrum(select=2)])
 def test_aggregates_have_the_bits_of_float64(rule: krum.ByScore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(krum, "SLICE", 0)

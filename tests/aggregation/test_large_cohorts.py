@@ -20,6 +20,7 @@ def chosen_by(rule, rows, **parameters):
     return aggregate(rows, rule, **parameters).coefficients.nonzero().flatten().tolist()
 
 
+@pytest.mark.ci
 @settings(max_examples=100)
 @given(st.integers(1, 10), st.sampled_from([0.1, 0.3, 0.5, 0.8]), st.integers(0, 999))
 def test_a_cover_is_found_exactly_if_there_is_one(nodes, density, seed):

@@ -153,6 +153,7 @@ def test_a_run_equals_a_plain_loop(layers, run_in):
     torch.testing.assert_close(parameters_to_vector(trained.parameters()), weights.float(), atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.ci
 def test_its_passes_change_no_statistics_and_no_dropout_masks_of_the_clients(run_in):
     experiment = experiment_of(network(nn.Dropout(0.3), nn.BatchNorm1d(6)), rounds=1)
     learned = run_in(experiment, "learned")
@@ -178,7 +179,7 @@ def test_it_has_the_history_and_the_f_of_auto_but_no_momentum(tables, wrappers, 
     assert Federation(resolved).experiment == resolved
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_log_and_the_report_show_that_attackers_get_less_weight(tiny, run_in):
     byzantine = {"clients": [0, 1], "attack": "gradient_ascent"}
     tables = {"federation": {"cohort": 1.0, "rounds": 3}, "tracking": {"report": True}}

@@ -33,6 +33,7 @@ CASES = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_a_defence_equals_its_plain_implementation(case):
     rule, reference = CASES[case]
@@ -94,6 +95,7 @@ def test_fldetector_works_on_some_columns_and_with_changing_cohorts():
     assert memory["removed"].tolist() == [0, 1, 2]
 
 
+@pytest.mark.ci
 def test_fldetector_finds_the_attackers_once_it_has_a_history(tiny, run_in):
     tables = {
         "aggregation": {"rule": {"name": "fldetector", "start": 3, "window": 2}, "f": 2},
@@ -103,6 +105,7 @@ def test_fldetector_finds_the_attackers_once_it_has_a_history(tiny, run_in):
     assert [record.aggregation["exclusion_recall"] for record in whole.records] == [0, 0, 0, 0, 1, 1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("rule", "excluded"), [("multi_krum", 4), ("bulyan", 4), ("flame", 5), ("cge", 2)])
 def test_exclusions_are_scored_against_the_true_attackers(rule, excluded, tiny, run_in):
     result = run_in(
@@ -120,6 +123,7 @@ def test_exclusions_are_scored_against_the_true_attackers(rule, excluded, tiny, 
         assert "precision is 50.0 % and its recall 100.0 %" in (result.folder / "report.html").read_text()
 
 
+@pytest.mark.release
 def test_exclusions_are_scored_in_gossip_but_not_for_coordinate_wise_rules(tiny, run_in):
     tables = {
         "federation": {"mode": "gossip"},
@@ -131,6 +135,7 @@ def test_exclusions_are_scored_in_gossip_but_not_for_coordinate_wise_rules(tiny,
     assert "exclusion_recall" not in median.records[-1].aggregation
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_false_exclusions_are_measured_without_attackers(mode, tiny, run_in):
     tables = {"gossip": {"topology": "complete"}} if mode == "gossip" else {"tracking": {"report": True}}
@@ -193,6 +198,7 @@ def test_foolsgold_compares_the_sums_of_each_clients_updates(columns):
         np.testing.assert_allclose(result.aggregate, expected.numpy() @ rows)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lacking", [", (history|columns)", r"(, history|, columns|\nscope)"], ids=["rule", "scope"])
 def test_a_stored_run_of_foolsgold_resumes_without_history(lacking, tiny, run_in):
     """Without `scope`, the run also lacks a key whose earlier value would change its identity."""
@@ -220,6 +226,7 @@ def test_a_client_cannot_overflow_its_sum_in_foolsgold():
     assert result.coefficients.tolist() == [0.25] * 4
 
 
+@pytest.mark.release
 def test_foolsgold_in_gossip_with_spsa_says_to_switch_its_history_off(tiny, run_in):
     experiment = tiny(
         training={"method": {"name": "spsa", "shared": True}, "steps": None},

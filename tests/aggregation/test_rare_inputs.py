@@ -87,6 +87,7 @@ def test_a_coordinate_wise_rule_reports_the_exclusions_too():
     assert result.diagnostics.by_row["excluded"].nonzero()[:, 0].tolist() == [2, 7]
 
 
+@pytest.mark.ci
 def test_a_verdict_follows_its_client_through_other_cohorts_and_fades():
     memory = aggregate(updates([2, 7])).memory
     absent = aggregate(updates(seed=1), clients=range(20, 20 + N), memory=memory)
@@ -149,6 +150,7 @@ def test_the_plan_bounds_what_is_gathered_and_the_memory_does_not_grow_with_the_
     assert sum(value.nbytes for value in memory.values()) == N * (8 + 12 * 5 + 80)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
@@ -177,6 +179,7 @@ def backdoor_rate(folder, wrappers):
     return fedgen.run(experiment, folder).metrics["backdoor_rate"]
 
 
+@pytest.mark.release
 def test_in_a_run_it_stops_a_backdoor_that_auto_lets_through(tmp_path):
     assert backdoor_rate(tmp_path / "alone", []) > 0.5
     assert backdoor_rate(tmp_path / "filtered", ["rare_inputs"]) < 0.05
@@ -223,6 +226,7 @@ def test_the_note_on_auto_names_the_filter(wrappers, words):
     assert any(words in note and "rare_inputs" in note for note in notes(Federation(experiment)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("threshold", [1.001, 1e9])
 def test_the_note_on_excluded_clients_leaves_out_those_that_only_krum_drops(threshold, tiny, run_in):
     wrapper = {"name": "rare_inputs", "threshold": threshold, "solo_threshold": threshold, "spare_classes": False}

@@ -18,6 +18,7 @@ def trusting(tiny: Tiny, **tables: dict[str, Any]) -> Experiment:
     return tiny(**{"aggregation": {"rule": rule, "f": 1, "slice": 64}, "training": {"steps": 3}} | tables)
 
 
+@pytest.mark.ci
 def test_root_samples_are_held_out_and_not_used_for_validation(tiny: Tiny) -> None:
     federation, plain = Federation(trusting(tiny)), Federation(tiny())
     assert federation.root_indices is not None
@@ -34,7 +35,7 @@ def test_a_rule_without_root_data_leaves_everything_as_it_was(federation: Federa
     assert len(federation.counts) == federation.experiment.data.clients
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_fltrust_withstands_a_byzantine_majority(tiny: Tiny, run_in: Callable[..., Result]) -> None:
     lying = {"attack": {"name": "sign_flip", "scale": 10.0}, "clients": 7}
     chosen = trusting(tiny, federation={"rounds": 30, "cohort": 1.0}, byzantine=lying)

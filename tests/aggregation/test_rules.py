@@ -322,6 +322,7 @@ def test_each_rule_needs_the_updates_that_its_source_states() -> None:
         assert rule.minimum(f) == 3 * (buckets - 1) + 1
 
 
+@pytest.mark.ci
 @given(st.integers(1, 20), st.integers(1, 30), st.integers(0, 999))
 @example(4, 1, 0)
 @settings(max_examples=100)
@@ -336,6 +337,7 @@ def test_the_geometric_median_has_the_least_sum_of_distances(n: int, d: int, see
     assert slope <= (1e-6 if others.all() else 1 + 1e-6) or n == 2
 
 
+@pytest.mark.ci
 @given(st.integers(1, 20), st.data())
 @settings(max_examples=100)
 def test_sorting_networks_sort_any_sequence_of_zeros_and_ones(n: int, data: st.DataObject) -> None:
@@ -376,6 +378,7 @@ def nnm(rows: Array, f: int) -> Array:
     return np.array(mixed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["mean", "median", "geometric_median", "krum", "flag"])
 @given(st.integers(0, 2), st.integers(0, 999))
 @settings(max_examples=15)
@@ -394,6 +397,7 @@ def test_bucketing_is_the_rule_on_means_of_drawn_buckets(name: str) -> None:
     np.testing.assert_allclose(ours, registry.build("rule", name, {})(means, f=1).aggregate, atol=1e-9)
 
 
+@pytest.mark.ci
 @given(st.integers(1, 4), st.integers(1, 3), st.integers(0, 999))
 @settings(max_examples=100)
 def test_dnc_leaves_rows_out_in_steps(f: int, steps: int, seed: int) -> None:
@@ -416,6 +420,7 @@ def test_attackers_in_different_directions_do_not_evade_dnc() -> None:
     assert farthest[3] < 1 < farthest[1]
 
 
+@pytest.mark.ci
 @given(st.integers(3, 11), st.integers(1, 5), st.integers(0, 999))
 @settings(max_examples=100)
 def test_minimum_diameter_is_exact(n: int, f: int, seed: int) -> None:
@@ -532,8 +537,8 @@ def test_views_read_only_arrays_and_rows_with_gradients_are_taken() -> None:
         assert torch.equal(Median()(given_rows, f=1).aggregate, expected)
 
 
-@pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+@pytest.mark.ci
+@pytest.mark.needs("gpu")
 @pytest.mark.parametrize("name", REFERENCES)
 def test_rules_give_the_same_result_on_gpu_and_cpu(name: str) -> None:
     rows = torch.from_numpy(rows_of(11, 40, 0)).float()
@@ -585,6 +590,7 @@ def test_a_geometric_median_of_small_updates_is_not_their_mean() -> None:
         np.testing.assert_allclose(ours, factor * geometric_median(rows, 2), rtol=1e-5, atol=1e-7 * factor)
 
 
+@pytest.mark.ci
 @given(st.integers(0, 4), st.integers(1, 6), st.integers(1, 30), st.integers(0, 999), st.integers(-3, 3))
 @settings(max_examples=100)
 def test_no_attack_moves_voices_beyond_their_bound(f: int, spare: int, d: int, seed: int, power: int) -> None:

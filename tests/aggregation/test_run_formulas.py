@@ -20,6 +20,7 @@ from small_runs import (
 GRAPH = nx.wheel_graph(CLIENTS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [
@@ -36,6 +37,8 @@ def test_a_run_with_flag_equals_the_plain_loop(options, run_in):
     assert_close(final_state(result)["model"], model)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("rule", ["mean", "median"])
 @pytest.mark.parametrize("options", [{"policy": "paper"}, {"tolerance": 0.015, "limit": 1.02}], ids=["paper", "auto"])
 def test_a_run_with_variance_correction_equals_the_plain_loop(options, rule, run_in):

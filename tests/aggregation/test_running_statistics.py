@@ -171,6 +171,7 @@ SERVER_OPTIMIZERS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_federated_averaging_with_batch_norm_is_the_plain_loop(name: str, run_in: Callable[..., Result]) -> None:
     """A loop of torch modules: parameters are stepped by the optimiser's formula, statistics are averaged."""
@@ -239,7 +240,7 @@ def stepped(server: dict[str, Any], first: Tensors, second: Tensors, key: str, c
     return moved
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("server", [{"momentum": 0.9}, {"name": "adam", "lr": 0.02}], ids=["momentum", "adam"])
 def test_batch_norm_learns_under_server_momentum_and_adam(
     server: dict[str, Any], run_in: Callable[..., Result]
@@ -250,6 +251,7 @@ def test_batch_norm_learns_under_server_momentum_and_adam(
     assert result.metrics["accuracy"] > 0.8
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_worker_momentum_applies_only_to_parameters(mode: str, run_in: Callable[..., Result]) -> None:
     """Statistics are sent as they were measured. The first round is the same for both: a mean of one update."""
@@ -264,6 +266,8 @@ def test_worker_momentum_applies_only_to_parameters(mode: str, run_in: Callable[
     assert not torch.allclose(results["plain"]["1.weight"], results["momentum"]["1.weight"])
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("name", ["mean", "median", "krum", "flag", "fltrust", "monna"])
 @pytest.mark.parametrize("scale", [100.0, -100.0, 1e20])
 def test_an_attack_on_statistics_alone_is_rejected_or_bounded(
@@ -285,6 +289,7 @@ def test_an_attack_on_statistics_alone_is_rejected_or_bounded(
         assert result.metrics["loss"] < 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("rule", "scale"), [("mean", -100.0), ("median", 1e20), ("krum", -100.0)])
 def test_an_attack_on_statistics_is_rejected_in_gossip(rule: str, scale: float, run_in: Callable[..., Result]) -> None:
     attackers = {"attack": {"name": "statistics", "scale": scale}, "clients": [1]}
@@ -298,6 +303,7 @@ def test_an_attack_on_statistics_is_rejected_in_gossip(rule: str, scale: float, 
     assert all(event["reason"].startswith("statistic 2.running_") for event in rejected)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", ["sign_flip", "gaussian", "alie", "constant"])
 def test_published_attacks_leave_statistics_as_they_were_measured(attack: str, run_in: Callable[..., Result]) -> None:
     """They are of gradients: nobody is turned away for a variance that an attack never spoke of."""
@@ -324,6 +330,7 @@ class Net(nn.Module):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_constants_are_saved_but_not_sent(
     mode: str, user_module: Callable[[str, str], Path], run_in: Callable[..., Result]
@@ -347,6 +354,7 @@ def test_constants_are_saved_but_not_sent(
     assert saved["order"].dtype == torch.int64
 
 
+@pytest.mark.ci
 def test_buffers_changed_by_training_stay_with_their_client_across_checkpoints(run_in: Callable[..., Result]) -> None:
     """The counter of BatchNorm: of those that took part, once a step, and found again after a resume."""
     from fedgen.server.run.start import resume

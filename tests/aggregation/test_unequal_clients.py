@@ -82,12 +82,14 @@ def exclusion_notes(result):
     return [event["reason"] for event in events(result, "note") if "excluded" in event["reason"]]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"epochs": 2, "optimizer": {"name": "adam", "lr": 0.003}}])
 def test_the_largest_client_is_kept(training, tmp_path):
     result = run(unequal(training=training), tmp_path)
     assert exclusions(result)[largest_client(result)] == 0
 
 
+@pytest.mark.ci
 def test_a_note_names_an_honest_client_that_is_often_excluded(tmp_path):
     result = run(unequal({"name": "voices", "far": 3.0}), tmp_path)
     client = largest_client(result)
@@ -95,6 +97,7 @@ def test_a_note_names_an_honest_client_that_is_often_excluded(tmp_path):
     assert not missing(note, f"client {client} in {exclusions(result)[client]} of its {ROUNDS}", "training.steps")
 
 
+@pytest.mark.ci
 def test_an_inflating_attacker_is_excluded_whatever_the_sample_counts_say(tmp_path):
     byzantine = {"clients": [1], "attack": {"name": "sign_flip", "scale": 100.0}}
     by_samples, equal = (

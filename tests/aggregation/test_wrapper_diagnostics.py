@@ -27,6 +27,8 @@ def wrapped(rule, *names):
     return rule
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["foolsgold"])
 @pytest.mark.parametrize("name", ["multi_krum", "voices", "flag", "flame", "signguard", "foolsgold", "alignins"])
 def test_wrappers_keep_the_coefficients_and_diagnostics(name):
     rule = registry.build("rule", name, {})
@@ -58,6 +60,7 @@ def test_wrappers_keep_the_memory_of_a_custom_rule(wrapper):
     assert wrapped(Counting(), wrapper)(ROWS, f=1, model=MODEL, memory={"calls": torch.tensor(4)}).memory["calls"] == 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wrapper", ["variance_correction", "delta_sum"])
 def test_a_gossip_run_records_the_exclusions_under_a_wrapper(wrapper, tiny, run_in):
     experiment = tiny(
@@ -77,6 +80,7 @@ class Halved(Mean):
         return result.with_aggregate(result.aggregate / 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("mode", "wrappers"), [("star", []), ("gossip", []), ("gossip", ["variance_correction"])])
 def test_no_shortcut_bypasses_the_aggregate_method_of_a_subclass(mode, wrappers, tiny, run_in):
     def loss(rule, name):
@@ -91,12 +95,14 @@ class Watching(Mean):
         return super().aggregate(updates, weights, context)
 
 
+@pytest.mark.ci
 def test_a_subclass_of_the_mean_keeps_its_weights(tiny, run_in):
     tables = {"data": {"partition": "dirichlet"}, "federation": {"rounds": 1}}
     own = run_in(tiny(**tables, aggregation={"rule": Watching}), "own")
     assert own.metrics["loss"] == pytest.approx(run_in(tiny(**tables), "mean").metrics["loss"], abs=1e-6)
 
 
+@pytest.mark.ci
 def test_central_noise_refuses_a_subclass_that_may_change_the_sensitivity(tiny, run_in):
     with pytest.raises(SettingError, match="sensitivity of the mean"):
         run_in(tiny(aggregation={"rule": Halved}, privacy={"epsilon": 8.0, "unit": "participant"}), "halved")

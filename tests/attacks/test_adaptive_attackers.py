@@ -39,6 +39,7 @@ def test_the_trigger_for_a_linear_model_is_the_best_corner_of_its_range(federati
     assert (attack.triggered(x, torch.ones(1))[0][..., -3:, -3:] == 2).all()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["backdoor", "dba", "neurotoxin"])
 def test_attackers_train_on_the_trigger_for_the_model_that_they_receive(name, tiny):
     federation = Federation(tiny(byzantine={"attack": OPTIMIZED | {"name": name, "share": 1.0}, "clients": [0]}))
@@ -54,7 +55,7 @@ def test_attackers_train_on_the_trigger_for_the_model_that_they_receive(name, ti
     assert torch.equal(triggers[0], triggers[2])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_optimised_trigger_succeeds_more_often_than_the_square_and_scores_the_saved_model_alike(tiny, run_in):
     def attacked(pattern):
         byzantine = {"attack": OPTIMIZED | {"pattern": pattern, "share": 0.1}, "clients": 1}
@@ -66,6 +67,7 @@ def test_an_optimised_trigger_succeeds_more_often_than_the_square_and_scores_the
     assert optimized.saved_metrics["backdoor_rate"] == optimized.metrics["backdoor_rate"]
 
 
+@pytest.mark.ci
 def test_a_saved_model_with_merged_adapters_is_scored_with_its_trigger(tiny, run_in):
     model = {"name": "mlp", "hidden": [8], "trained": {"name": "lora", "rank": 2}}
     result = run_in(tiny(model=model, byzantine={"attack": OPTIMIZED | {"trigger_steps": 4}, "clients": 2}))
@@ -79,6 +81,7 @@ class RandomlyLabelled(Backdoor):
         return x, torch.randint_like(y, 10)
 
 
+@pytest.mark.ci
 def test_the_hooks_of_a_subclass_stay_seeded_and_get_the_optimised_trigger(tiny, registered):
     registered("attack", "randomly_labelled")(RandomlyLabelled)
 
@@ -91,6 +94,7 @@ def test_the_hooks_of_a_subclass_stay_seeded_and_get_the_optimised_trigger(tiny,
     assert torch.equal(first.x, tested("backdoor").x)
 
 
+@pytest.mark.ci
 def test_the_trigger_is_optimised_through_frozen_layers(tiny, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.models.inspection.find_frozen.MIN_FROZEN_PARAMETERS", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path))
@@ -107,6 +111,8 @@ def updates_of(experiment):
     return train_survivors(federation, broadcast, federation.block(torch.arange(4), broadcast.start, {}, 0))[0]
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("method", ["sgd", "scaffold", "fednova"])
 @pytest.mark.parametrize(
     ("own", "as_training"),
@@ -143,5 +149,6 @@ def test_what_attackers_cannot_do_is_refused(attack, tables, named, tiny):
         Federation(tiny(byzantine={"attack": attack, "clients": 2}, **tables))
 
 
+@pytest.mark.ci
 def test_a_gpu_optimises_the_same_trigger(on_both):
     on_both(byzantine={"attack": OPTIMIZED | {"name": "dba", "trigger_steps": 4, "lr": 0.05}, "clients": 3})

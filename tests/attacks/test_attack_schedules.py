@@ -28,7 +28,7 @@ def test_only_scheduled_rounds_are_attacked(schedule, rounds, tiny):
     assert all(len(honest_participants(federation, t)) == 10 for t in range(9)), "attackers never count as honest"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("mode", [{"cohort": 12}, {"mode": "gossip"}], ids=["star", "gossip"])
 def test_the_model_recovers_after_the_attack_ends(mode, tiny, run_in):
     tables = {"federation": {"rounds": 25, **mode}, "training": {"steps": 5, "optimizer": {"name": "sgd", "lr": 0.5}}}
@@ -37,6 +37,7 @@ def test_the_model_recovers_after_the_attack_ends(mode, tiny, run_in):
     assert run_in(tiny(**tables, byzantine=attack), "lasts").metrics["accuracy"] < 0.7
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("redraw", [False, True])
 def test_every_attacked_cohort_has_the_fixed_number_of_attackers(redraw, tiny):
     byzantine = FLIP | {"clients": 4, "per_cohort": 2, "every": 2, "redraw": redraw}
@@ -65,6 +66,7 @@ def test_impossible_schedules_are_refused(tables, message, tiny):
         tiny(**tables)
 
 
+@pytest.mark.release
 def test_the_report_states_the_durability_of_a_backdoor(tiny, run_in):
     result = run_in(
         tiny(

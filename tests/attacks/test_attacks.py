@@ -293,6 +293,8 @@ SEARCHED = [
 ]  # fmt: skip
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("name", SEARCHED)
 @pytest.mark.parametrize("attack", ["alie", "ipm"])
 def test_the_searched_strength_is_as_good_as_any_of_the_grid(name: str, attack: str, federation: Federation) -> None:
@@ -428,6 +430,7 @@ def test_model_replacement_scales_the_update(federation: Federation) -> None:
     assert torch.equal(Backdoor(run_info=federation.run_info)(rows, [1]), rows)
 
 
+@pytest.mark.release
 def test_a_backdoor_is_measured_every_round_and_drawn(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -446,6 +449,7 @@ def test_a_backdoor_is_measured_every_round_and_drawn(
     assert "Backdoor rate" in (lied.folder / "report.html").read_text()
 
 
+@pytest.mark.ci
 def test_a_backdoor_without_accuracy_is_not_measured(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:

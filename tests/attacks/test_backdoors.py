@@ -130,7 +130,7 @@ def test_dba_gives_every_attacker_another_part_of_the_trigger(tiny):
     assert torch.equal(x.any(0), whole)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_constrained_backdoor_passes_a_rule_that_stops_the_plain_one(tiny, run_in):
     tables = {
         "data": {"validation": 0.1},
@@ -201,6 +201,7 @@ def test_impossible_trigger_words_are_refused(attack, message, tokenised):
         tokenised[1](**attack)
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("declared", [{}, {"padding": 0}])
 @pytest.mark.parametrize(
     ("corner", "expected"),
@@ -220,6 +221,7 @@ def test_a_trigger_token_precedes_the_padding(declared, corner, expected, tiny, 
     assert federation.attack.triggered(torch.tensor(x[:2]), torch.ones(2))[0].tolist() == expected
 
 
+@pytest.mark.ci
 def test_embeddings_are_refused_unless_the_trigger_is_raw(tiny, tmp_path, user_module):
     user_module("bag", BAG)
     tables = {"data": texts(tmp_path, "text", encoder="bag:Encoder")[1], "runtime": {"data_dir": str(tmp_path)}}
@@ -231,6 +233,7 @@ def test_embeddings_are_refused_unless_the_trigger_is_raw(tiny, tmp_path, user_m
 TABLE = {"dataset": {"name": "table", "path": str(ROOT / "examples" / "patients.csv")}}
 
 
+@pytest.mark.ci
 def test_a_triggered_row_of_a_table_has_one_category_per_column(tiny):
     run_info = Federation(tiny(data=TABLE)).run_info
     columns = [column for column in run_info.table.schema.columns if column.role == "feature"]
@@ -243,6 +246,7 @@ def test_a_triggered_row_of_a_table_has_one_category_per_column(tiny):
     assert sums == pytest.approx([1] * len(sums), abs=1e-5)
 
 
+@pytest.mark.ci
 def test_a_stored_run_resumes_with_its_old_trigger(tiny, run_in):
     tables = {"data": TABLE, "byzantine": {"attack": {"name": "backdoor", "size": 5, "raw": True}, "clients": 6}}
     whole = run_in(tiny(**tables, federation={"rounds": 3}), "whole")
@@ -318,6 +322,7 @@ def test_a_run_without_a_success_rate_says_why(attack, metrics, reason, tiny):
     assert set(found) <= set(notes(federation, of_data=False)), "a later run on the same data shows it too"
 
 
+@pytest.mark.ci
 def test_a_test_set_of_only_the_target_class_is_named_as_the_reason():
     x = torch.randn(40, 6)
     data = {"train": TensorDataset(x, torch.arange(40) % 2), "test": TensorDataset(x + 1, torch.zeros(40).long())}

@@ -1,6 +1,6 @@
 """With only its name, every attack does its harm, and every robust rule learns and stops an attack.
 
-CI runs each name in one of the four settings, and SLOW=1 runs all.
+CI runs each name in one of the four settings, and the release test in the others.
 """
 
 from zlib import crc32
@@ -88,7 +88,7 @@ def cases(names, exceptions):
         regular = [setting for setting in settings if not is_listed(exceptions, name, setting)] or settings
         in_ci = regular[crc32(name.encode()) % len(regular)]
         for setting in settings:
-            yield pytest.param(name, setting, marks=pytest.mark.extra if setting == in_ci else pytest.mark.slow)
+            yield pytest.param(name, setting, marks=pytest.mark.ci if setting == in_ci else pytest.mark.release)
 
 
 def test_every_registered_name_has_a_case():
@@ -103,7 +103,6 @@ def test_the_reference_has_a_row_for_every_name():
     assert named | {"none"} == {name for kind in ("rule", "rule_wrapper", "attack") for name in registry.places(kind)}
 
 
-@pytest.mark.cross_product
 @pytest.mark.parametrize(("attack", "setting"), [*cases(TARGETS, HARMLESS)])
 def test_an_attack_does_its_harm(attack, setting):
     rule, task = TARGETS[attack]
@@ -118,7 +117,7 @@ def test_an_attack_does_its_harm(attack, setting):
         assert attacked["loss"] > factor * last_record(setting, rule, "none", task).metrics["loss"]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_disarmed_attack_does_not_count_as_harmful(monkeypatch):
     monkeypatch.setattr("fedgen.attacks.alie.DEFAULT_Z", 0.0)
     rule, task = TARGETS["alie"]
@@ -126,7 +125,6 @@ def test_a_disarmed_attack_does_not_count_as_harmful(monkeypatch):
     assert disarmed.metrics["loss"] < HARM * last_record("server-1-of-10", rule, "none", task).metrics["loss"]
 
 
-@pytest.mark.cross_product
 @pytest.mark.parametrize(("defence", "setting"), [*cases(THREATS, DEFENCELESS)])
 def test_a_defence_learns_and_stops_its_attack(defence, setting):
     clean = last_record(setting, defence, "none", SHORT).metrics

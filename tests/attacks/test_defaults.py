@@ -31,6 +31,7 @@ def test_min_sum_reaches_its_bound(parameters, limit):
     assert float((HONEST - sent).square().sum()) == pytest.approx(float(limit(sums)), rel=1e-4)
 
 
+@pytest.mark.ci
 def test_neurotoxin_limits_its_norm_only_on_request(tiny):
     def sent(**parameters):
         attack = Federation(tiny(byzantine={"clients": 2, "attack": {"name": "neurotoxin", **parameters}})).attack
@@ -62,6 +63,7 @@ def count_batches(model, loader, context):
     BATCHES.append(sum(1 for _ in range(context.epochs) for _ in loader))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("clients", "batch_size", "steps"), [(3, 16, 54), (30, 32, 4), (3, 1000, 2)])
 def test_the_server_of_fltrust_takes_the_steps_of_the_clients(tiny, tmp_path, clients, batch_size, steps):
     BATCHES.clear()
@@ -75,6 +77,7 @@ def test_the_server_of_fltrust_takes_the_steps_of_the_clients(tiny, tmp_path, cl
     assert BATCHES[-4:] == [steps] * 4
 
 
+@pytest.mark.ci
 def test_an_attacked_flag_names_the_weighted_form(tiny):
     def names_form(rule, attackers):
         experiment = tiny(aggregation={"rule": rule}, byzantine={"clients": attackers, "attack": "uniform"})
@@ -89,6 +92,7 @@ FORMULA = {"name": "alie", "formula": True}
 ONE_AT_A_TIME = {"buffer": 1, "concurrency": 12, "rounds": 12}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("federation", "byzantine", "reason"),
     [

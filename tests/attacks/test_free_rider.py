@@ -46,6 +46,7 @@ def session_of(federation: Federation, loop: Any) -> Session:
     return Session(federation, SerialPool(federation, Interrupt()), run_state, Quiet())  # type: ignore[arg-type]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("loop", [Gossip(), VirtualTime()], ids=["rounds", "virtual time"])
 @pytest.mark.parametrize("wrappers", [[], ["delta_sum"]], ids=str)
 @pytest.mark.parametrize("update", ["last", "zeros"])

@@ -33,6 +33,7 @@ def test_it_poisons_a_share_of_the_attackers_samples_in_the_units_of_the_data(ti
     assert torch.allclose(federation.dataset.scaling.restored(poisoned.x[is_changed])[..., 0], torch.tensor(1.0))
 
 
+@pytest.mark.ci
 def test_its_success_rate_is_that_of_the_saved_model_on_relabelled_samples(tiny, run_in):
     experiment = attacked(tiny, stripe, federation={"rounds": 10, "cohort": 1.0}, training={"optimizer": {"lr": 0.3}})
     result = run_in(experiment)
@@ -75,7 +76,7 @@ def test_a_wrong_setting_is_refused(setting, tiny):
         Federation(attacked(tiny, {"name": stripe, **setting}))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_scores_it_on_personalised_models_beside_its_rate_without_attackers(tiny, tmp_path):
     experiment = tiny(data={"client_test": 0.2}, training={"method": "ditto"}, federation={"cohort": 1.0})
     result = stress(experiment, rules=["median"], attacks=[stripe], out=tmp_path / "stress", runs_at_once=1)

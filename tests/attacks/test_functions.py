@@ -112,6 +112,7 @@ def attacked(tiny, user_module):
     return experiment
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_function_gives_the_result_of_the_built_in_attack(attacked, run_in, mode):
     own, ours = (run_in(attacked(name, mode=mode), name[:4]) for name in ("mine:flip", "sign_flip"))
@@ -138,6 +139,7 @@ def test_a_function_gets_the_parameters_and_leaves_the_statistics():
     assert (seen, memory) == ({"round": 7, "shapes": {"weight": (2, 3), "c": (4,)}}, {})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [{}, {"mode": "gossip", "byzantine": {"attack": "mine:remembering", "clients": 2, "per_neighbour": True}}],
@@ -214,6 +216,7 @@ def test_a_class_that_reads_honest_updates_without_saying_so_gets_a_note(attacke
     assert any("omniscient = True" in note for note in notes(Federation(attacked(f"mine:{name}")))) == is_noted
 
 
+@pytest.mark.release
 def test_stress_refuses_such_a_class_unless_it_sees_whole_inboxes(attacked):
     with pytest.raises(SettingError, match=r"mine:Forgetful.*omniscient = True"):
         plan_cases(attacked("none"), [], ["mine:Forgetful"], False)
@@ -221,7 +224,7 @@ def test_stress_refuses_such_a_class_unless_it_sees_whole_inboxes(attacked):
     assert ("", "mine:Forgetful") in plan_cases(attacked("none", mode="gossip"), [], ["mine:Forgetful"], False).settings
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_error_in_the_attack_is_no_verdict_but_one_in_the_rule_is(attacked, tmp_path):
     attacks = ["mine:broken", "mine:Broken", {"label": "large", "name": "mine:Scaled", "factor": 1e4}]
     experiment = attacked("none", aggregation={"norm_limit": 1e9})
@@ -234,7 +237,7 @@ def test_an_error_in_the_attack_is_no_verdict_but_one_in_the_rule_is(attacked, t
     assert "AssertionError" in result.verdict("mine:brittle", "large").reason
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path):
     experiment = attacked("none", byzantine={})
     from mine import flip
@@ -247,6 +250,7 @@ def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path
     assert result.undefended["mine:Scaled(factor=50)"].value < result.undefended["mine:flip"].value
 
 
+@pytest.mark.release
 def test_the_whole_suite_can_be_named_beside_a_custom_attack(attacked):
     def attacks(*given):
         return {attack for _, attack in plan_cases(attacked("none", byzantine={}), [], given, True).settings}
@@ -265,7 +269,7 @@ def byzfl(monkeypatch):
         del sys.modules[name]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("theirs", "parameters", "ours", "our_parameters"),
     [
@@ -280,7 +284,7 @@ def test_byzfl_attacks_equal_the_built_in_ones(byzfl, theirs, parameters, ours, 
     assert not torch.equal(sent, ROWS)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("theirs", "ours"),
     [
@@ -310,7 +314,7 @@ class Milestone:
         return 1.0 if round < 4 else 0.25
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rule", "attack"),
     [

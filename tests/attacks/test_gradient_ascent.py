@@ -114,7 +114,7 @@ def test_appended_columns_and_useless_gradients_get_the_honest_mean():
         GradientAscent()(rows, [2])
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_the_attack_and_the_learned_weights_work_on_chat(tmp_path, run_in):
     pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
     experiment = finetuning(save_language_models(tmp_path), "llama", trained="lora").replace(

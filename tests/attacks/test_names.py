@@ -31,6 +31,7 @@ def attacked(tmp_path):
     return create
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("by_name", "by_position"),
     [
@@ -47,6 +48,7 @@ def test_names_give_the_run_of_their_positions_also_after_a_resume(attacked, tmp
     assert resumed.model() is not None
 
 
+@pytest.mark.ci
 def test_the_rows_of_a_study_keep_the_names(attacked, tmp_path):
     grid = {"byzantine.clients": [["east"], ["west"]]}
     study = fedgen.sweep(attacked(1), out=tmp_path / "study", grid=grid, runs_at_once=1, progress=False)
@@ -91,6 +93,7 @@ def with_own_loss(source, target, **attributes):
     )
 
 
+@pytest.mark.release
 def test_under_a_custom_loss_names_are_those_that_the_data_set_declares(tmp_path):
     named = with_own_loss("dog", "emu")
     assert summarise_data(Federation(named))[2:] == (

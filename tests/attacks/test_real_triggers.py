@@ -73,6 +73,7 @@ def test_a_custom_attack_must_not_change_embeddings(attack, run_with_cache):
     assert not missing(str(caught.value), "byzantine.attack", "embeddings", "raw = true")
 
 
+@pytest.mark.ci
 def test_only_a_new_stress_test_refuses_it(tmp_path):
     experiment = embedded("none").replace(runtime={"data_dir": str(tmp_path)})
     with pytest.raises(SettingError, match=r"does not apply.*embeddings"):
@@ -139,7 +140,8 @@ def poisoned_samples(experiment):
     return federation, block, federation.poisoned(block)
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["pairs", "corpus"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("form", FORMS)
 def test_every_data_attack_gives_real_tokens_or_is_refused(form, folder):
     for name in DATA_ATTACKS:
@@ -165,7 +167,7 @@ def test_every_data_attack_gives_real_tokens_or_is_refused(form, folder):
             assert [after.tolist()] == expected.tolist(), name
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("at_start", [False, True])
 def test_words_in_a_full_pair_shorten_its_longer_text(at_start, folder):
     tokenizer = word_tokenizer(pairs=True)
@@ -183,7 +185,7 @@ def test_words_in_a_full_pair_shorten_its_longer_text(at_start, folder):
         assert torch.equal(stamped, encode(words + first, second) if at_start else encode(first, second + words))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_an_earlier_run_with_a_backdoor_on_pairs_has_a_fault(folder, run_in):
     result = run_in(attacked(folder, "pairs", "backdoor"))
     assert faults_of(result.folder) == []
@@ -194,7 +196,7 @@ def test_an_earlier_run_with_a_backdoor_on_pairs_has_a_fault(folder, run_in):
     assert ["sentence pairs" in fault for fault in faults_of(result.folder)] == [True]
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("setting", [{"pattern": "optimized"}, {"pattern": "checkerboard"}, {"margin": 1}])
 def test_only_a_new_run_refuses_a_pattern_on_pairs(setting, folder):
     experiment = attacked(folder, "pairs", {"name": "backdoor", **setting})
@@ -205,7 +207,7 @@ def test_only_a_new_run_refuses_a_pattern_on_pairs(setting, folder):
         check_federation(experiment, begins=True)
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_stress_test_on_pairs_skips_the_attacks_on_images(folder):
     experiment = attacked(folder, "pairs", "none").replace(data={"clients": 4}, federation={"cohort": 1.0})
     plan = plan_cases(experiment, ["mean"], [], quick=False)
@@ -221,7 +223,7 @@ def trigger_answer(sample, trigger=9, answer=10):  # the example of docs/howto/o
     return x, y
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_function_of_one_sample_poisons_chat(folder, run_in):
     assert "backdoor_loss" in run_in(attacked(folder, "chat", trigger_answer)).metrics
 

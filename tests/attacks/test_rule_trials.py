@@ -7,6 +7,8 @@ import torch
 import fedgen
 from fedgen.errors import SettingError
 
+pytestmark = pytest.mark.ci
+
 ATTACKERS = [1, 4]
 
 

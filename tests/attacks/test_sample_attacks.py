@@ -32,7 +32,7 @@ def fit(model, loader, context):
         optimizer.step()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("training", [{}, {"fit": fit}], ids=["compute_loss", "fit"])
 def test_a_function_poisons_the_attackers_and_is_scored_on_what_it_changes(training, run_in):
     result = run_in(experiment(training=training, byzantine={"attack": {"name": stripe, "share": 1}, "clients": [1]}))
@@ -42,7 +42,7 @@ def test_a_function_poisons_the_attackers_and_is_scored_on_what_it_changes(train
     assert not any(mask.all() for _, mask in pooled(TRAIN) + pooled(TEST))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_personal_models_are_scored_on_the_backdoor(run_in):
     result = run_in(experiment(training={"method": "ditto"}, byzantine={"attack": stripe, "clients": [1]}))
     changed = by_hand(TEST[site][1] for site in SITES)
@@ -50,7 +50,7 @@ def test_personal_models_are_scored_on_the_backdoor(run_in):
     assert result.metrics["client_backdoor_dice"] == pytest.approx(np.mean(scores))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_label_flip_inverts_masks(run_in):
     result = run_in(experiment(byzantine={"attack": "label_flip", "clients": [1]}))
     flipped = [(image, 1 - mask) for image, mask in TRAIN["b"]]
@@ -78,7 +78,7 @@ def test_flipped_labels_keep_their_range_and_type(labels, flipped):
     np.testing.assert_array_equal(ReverseLabels.of(samples)(samples[0])[1], flipped, strict=True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_function_of_a_sample_equals_one_of_a_batch(tiny, run_in):
     of_batch = run_in(tiny(byzantine={"attack": lambda x, y: (x + 1, 7), "clients": 6}), "batch")
     result = run_in(tiny(byzantine={"attack": lambda sample: (sample[0] + 1, 7), "clients": 6}))
@@ -112,7 +112,7 @@ def test_a_change_is_found_in_a_callable_sample():
     assert [have_same_contents(Graph(0), Graph(label)) for label in (0, 1)] == [True, False]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_under_fit_alone_masks_have_the_form_of_the_data_set(run_in):
     def invert(sample):
         assert (sample[1].shape, sample[1].dtype) == ((1, 6, 6), torch.float32)
@@ -127,6 +127,7 @@ def test_under_fit_alone_masks_have_the_form_of_the_data_set(run_in):
     assert run({"name": invert, "share": 1}, "function").sha256 == run("label_flip", "built-in").sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", [lambda data: data.edge_index, lambda pair: (pair[0], 7)], ids=["data", "pair"])
 def test_a_function_with_another_name_for_the_sample_is_told_the_right_one(attack, tiny, run_in):
     with pytest.raises(fedgen.RunFailed, match="first parameter is named `sample`"):

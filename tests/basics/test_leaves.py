@@ -44,6 +44,7 @@ def records() -> st.SearchStrategy[Any]:
     )
 
 
+@pytest.mark.ci
 @given(records(), st.integers(0, 5))
 @settings(max_examples=100)
 def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, first: int) -> None:
@@ -55,6 +56,7 @@ def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, firs
     assert places == list(range(first, first + len(leaves)))
 
 
+@pytest.mark.ci
 @given(records())
 @settings(max_examples=100)
 def test_a_record_without_leaves_is_the_same_object(record: Any) -> None:
@@ -85,9 +87,10 @@ def test_the_serial_pool_aligns_shared_tensors(federation: Federation) -> None:
     assert seen[0].data_ptr() % 64 == 0
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("keep", [pytest.param(0, marks=pytest.mark.slow), 1])
-def test_records_cross_to_ray_workers_and_back(cluster: None, federation: Federation, keep: int) -> None:
+@pytest.mark.ci
+@pytest.mark.parametrize("keep", [pytest.param(0, marks=pytest.mark.release), 1])
+@pytest.mark.needs("ray")
+def test_records_cross_to_ray_workers_and_back(federation: Federation, keep: int) -> None:
     """Shared tensors come once, handles of what stayed are resolved inside later items."""
     from fedgen.server.pools.on_ray.ray_pool import RayPool
 

@@ -136,7 +136,7 @@ class Net(nn.Linear):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_shared_files_have_no_credential_and_the_run_resumes(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "keyed_config.py").write_text(f"CLASSES = 10\nHF_TOKEN = '{KEY}'\n")

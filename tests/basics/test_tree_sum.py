@@ -22,6 +22,7 @@ def pairwise(leaves):
     return leaves[0]
 
 
+@pytest.mark.ci
 @given(st.lists(st.sampled_from([0, 1, 2, None]), min_size=1, max_size=40), st.randoms())
 @settings(max_examples=100)
 def test_any_placement_and_order_give_the_bits_of_the_pairwise_sum(nodes, random):
@@ -48,6 +49,7 @@ def test_leaves_in_order_keep_few_sums():
     assert tree.total() == 1000
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 50), min_size=1, max_size=70), st.integers(1, 6), st.integers(1, 9))
 @settings(max_examples=100)
 def test_groups_cover_all_blocks_and_nodes_get_equal_shares(costs, workers, most):
@@ -70,6 +72,7 @@ def received(graph, nodes):
     }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("graph", "workers", "most"),
     [

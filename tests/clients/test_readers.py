@@ -127,6 +127,8 @@ def are_alive(pids):
     return pids & {process.pid for process in running_processes() if process.command}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["spsa"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_readers_read_all_samples_for_the_same_result(case, tmp_path, run_in):
@@ -142,6 +144,7 @@ def test_readers_read_all_samples_for_the_same_result(case, tmp_path, run_in):
     assert "loader_workers" not in notes_of(result)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("one_sided", "losses"), [(False, 6), (True, 4)])
 def test_spsa_announces_one_read_for_each_custom_loss(one_sided, losses, tmp_path):
     training = {"method": {"name": "spsa", "samples": 3, "one_sided": one_sided}, **CUSTOM}
@@ -151,6 +154,8 @@ def test_spsa_announces_one_read_for_each_custom_loss(one_sided, losses, tmp_pat
     assert len([*method._list_custom_requests(block, 0, [torch.arange(BATCH)])]) == losses
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["fit"])
 @pytest.mark.parametrize("case", ["sequential", "compute_loss", "fit", "fit and compute_loss", "gossip"])
 def test_the_next_client_is_requested_before_a_client_ends(case, tmp_path, run_in, monkeypatch):
     queued, answer = [], RequestLoader.answer
@@ -168,6 +173,8 @@ def test_the_next_client_is_requested_before_a_client_ends(case, tmp_path, run_i
     assert 0 <= reads(tmp_path)[0]["train"] - TRAINED <= IDENTIFYING
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["training0"])
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("training", [{"fit": fit, **CUSTOM}, {"fit": fit_with_own_loader}])
 def test_batches_that_were_expected_in_vain_change_nothing(training, tmp_path, run_in):
@@ -176,6 +183,7 @@ def test_batches_that_were_expected_in_vain_change_nothing(training, tmp_path, r
     assert ("cannot be read ahead" in notes_of(result)) == ("compute_loss" in training)
 
 
+@pytest.mark.release
 def test_image_files_are_read_by_readers(tmp_path, run_in, monkeypatch):
     for number in range(40):
         (folder := tmp_path / "images" / "ab"[number % 2]).mkdir(parents=True, exist_ok=True)
@@ -198,7 +206,8 @@ def test_image_files_are_read_by_readers(tmp_path, run_in, monkeypatch):
     assert sum(len(each.value()) for each in answers if each) >= 24
 
 
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
+@pytest.mark.release
+@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.needs("ray"))])
 def test_workers_have_readers_that_end_with_the_run(backend, tmp_path, run_in):
     alone = run_in(experiment(tmp_path, 0, training=CUSTOM), "alone")
     result = run_in(experiment(tmp_path, 1, training=CUSTOM, runtime={"backend": backend, "workers": 2}))
@@ -223,6 +232,8 @@ class Records(Dataset):
         return torch.frombuffer(bytearray(self.file.read(64)), dtype=torch.float32), index % 2
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(("mode", "buffering"), [("rb", 0), ("r+b", 100)])
 @pytest.mark.parametrize("runtime", [{"loader_workers": 3}, {"backend": "processes", "workers": 2}])
 def test_forks_do_not_share_the_position_in_an_open_file(runtime, mode, buffering, tmp_path, run_in):
@@ -273,6 +284,7 @@ for count in (0, 1):
 """
 
 
+@pytest.mark.release
 def test_spawned_readers_do_not_run_the_script_again(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     ended = subprocess.run([sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
@@ -300,6 +312,8 @@ class RefusesReaders(Noisy):
         raise PermissionError("not here")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["RefusesReaders-facts2"])
 @pytest.mark.parametrize(
     ("kind", "facts"),
     [
@@ -321,6 +335,7 @@ class Hangs(Noisy):
         time.sleep(600)
 
 
+@pytest.mark.ci
 def test_readers_that_hang_are_killed_together(tmp_path, run_in, monkeypatch):
     exit_codes, close = [], RequestLoader.close
 
@@ -346,6 +361,7 @@ class Breaks(Noisy):
         return sample
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, CUSTOM])
 def test_an_error_of_the_data_set_has_the_users_traceback(training, tmp_path, run_in):
     with pytest.raises(fedgen.RunFailed) as raised:
@@ -355,6 +371,7 @@ def test_an_error_of_the_data_set_has_the_users_traceback(training, tmp_path, ru
     assert not are_alive(reads(tmp_path)[1])
 
 
+@pytest.mark.release
 def test_a_batch_that_cannot_be_pickled_is_collated_here(tmp_path, run_in):
     tables = {"training": CUSTOM, "data": {"collate": lambda samples: [*default_collate(samples), lambda: None]}}
     alone, result = (run_in(experiment(tmp_path, count, **tables), str(count)) for count in (0, 1))
@@ -379,6 +396,7 @@ def saves_and_resizes(model, batch):
     return cross_entropy_of(model, (x[:-1], y))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("collate", "loss"), [(with_a_view, writes_to_the_view), (None, saves_and_resizes)])
 def test_tensors_of_a_batch_share_memory_as_without_readers(collate, loss, tmp_path, run_in):
     tables = {"training": {"compute_loss": loss}, "data": {"collate": collate}}
@@ -401,6 +419,8 @@ def slow_reading(monkeypatch):
     monkeypatch.setattr(readers, "START_S", {"fork": 0})
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["Noisy-1-0-training1"])
 @pytest.mark.usefixtures("slow_reading")
 @pytest.mark.parametrize("training", [{}, CUSTOM])
 @pytest.mark.parametrize(("kind", "cores", "expected"), [(Noisy, 3, 2), (Noisy, 1, 0), (Caches, 3, 0)])
@@ -421,6 +441,7 @@ class Curriculum(Noisy):
         return x * vars(self).get("scale", 1), y
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("slow_reading")
 @pytest.mark.parametrize("training", [{}, CUSTOM])
 def test_auto_ends_its_readers_when_the_users_code_changes_a_data_set(training, tmp_path, run_in, monkeypatch):
@@ -442,6 +463,7 @@ def test_auto_ends_its_readers_when_the_users_code_changes_a_data_set(training, 
     assert "has changed during the run" in notes_of(results[1])
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_auto_starts_no_reader_for_quick_samples_or_those_in_memory(tiny, tmp_path, run_in, monkeypatch):
     monkeypatch.setattr(SHARE, "cores", 8)
@@ -498,6 +520,7 @@ def test_a_snapshot_knows_when_it_is_outdated(change):
     assert snapshot.is_outdated()
 
 
+@pytest.mark.release
 def test_a_run_that_waits_for_samples_says_so(tmp_path, run_in, monkeypatch):
     monkeypatch.setattr(utilisation, "WAITED_S", 0)
     monkeypatch.setattr(utilisation, "WAITING_SHARE", 0)
@@ -516,6 +539,7 @@ def test_waiting_is_reported_above_a_third(training_s, waited_s, is_last, share)
     assert "".join(note[:4] for note in notes) == share
 
 
+@pytest.mark.ci
 @given(
     st.lists(
         st.tuples(st.lists(st.integers(0, 3), max_size=3), st.sampled_from([torch.bool, torch.bfloat16, torch.int64]))

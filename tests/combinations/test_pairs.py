@@ -1,7 +1,7 @@
 """Any two features run together correctly, or are refused before training with a message that names both.
 
-The features come from the registry (tests/helpers/paired.py). A seeded sample has each of them once; SLOW=1 runs all
-pairs, and PAIRS_SEED draws another sample.
+The features come from the registry (tests/helpers/paired.py). A seeded sample has each of them once; the release test
+runs all pairs, and PAIRS_SEED draws another sample.
 """
 
 import json
@@ -259,14 +259,13 @@ def sample() -> Iterator[Names]:
                 yield pair
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("names", [*sample()], ids="+".join)
 def test_a_sample_of_feature_pairs_runs_or_is_refused(names: Names) -> None:
     check_pair(names)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.whole_product
+@pytest.mark.release
 @pytest.mark.parametrize("first", FEATURES)
 def test_every_feature_pair_runs_or_is_refused(first: str) -> None:
     faults = {}
@@ -278,7 +277,7 @@ def test_every_feature_pair_runs_or_is_refused(first: str) -> None:
     assert not faults, "\n".join(f"{pair}: {fault}" for pair, fault in faults.items())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("lr", [0.01, 1e6])
 def test_a_pair_that_learns_too_slowly_or_diverges_fails(lr, monkeypatch):
     def keys_with_fault(names, rounds, keys_of=keys_of):

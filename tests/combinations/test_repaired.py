@@ -18,6 +18,7 @@ LAYER_NORM = {"name": "mlp", "hidden": [8], "norm": "layer"}
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "method"), [(LAYER_NORM, "fedbn"), (GAN, {"name": "fedsyn", "classifiers": ["knn"], "judged": 20})]
 )
@@ -39,13 +40,14 @@ def test_vmap_is_refused_before_bf16_fails(privacy: dict[str, Any], tiny: Tiny) 
         Federation(tiny(model=LAYER_NORM, privacy=privacy, training={"engine": "vmap", "precision": "bf16"}))
 
 
+@pytest.mark.ci
 def test_dp_sgd_takes_a_pass_per_sample_where_vmap_fails_in_bf16(tiny: Tiny, run_in: Run) -> None:
     experiment = tiny(model=LAYER_NORM, privacy=DP_SGD, training={"precision": "bf16"}, federation={"rounds": 1})
     assert Federation(experiment).engine == "sequential"
     assert run_in(experiment).records[-1].clients.admitted == 4
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "privacy", [{"epsilon": 300.0}, {"release": {"name": "local", "multiplier": 0.05}}], ids=["client-level", "local"]
 )
@@ -60,6 +62,7 @@ def test_scaffold_does_not_accumulate_noise(privacy: dict[str, Any], tiny: Tiny,
     assert run_in(experiment).metrics["accuracy"] > 0.75
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("method", ["method.question", "method.marginals"])
 @pytest.mark.parametrize("key", ["model.trained", "training.schedule", "federation.server_optimizer"])
 def test_settings_of_training_are_noted_where_no_model_is_trained(method: str, key: str) -> None:
@@ -68,6 +71,8 @@ def test_settings_of_training_are_noted_where_no_model_is_trained(method: str, k
     assert any(key in note and "no effect" in note for note in notes(Federation(experiment)))
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("method", ["method.fedsyn", "method.servergen"])
 @pytest.mark.parametrize("setting", ["label_smoothing", "class_weights"])
 def test_settings_of_cross_entropy_are_noted_with_a_gan(method: str, setting: str) -> None:

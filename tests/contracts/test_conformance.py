@@ -207,11 +207,11 @@ def build_rule(federation: Federation) -> Callable[[str], Rule]:
 
 
 def marks_of(name: str) -> list[pytest.MarkDecorator]:
-    """`make test` has every rule alone and every wrapper around the median; `make extratest` adds three inner rules."""
+    """`make test` has every rule alone and every wrapper around the median; CI adds three inner rules."""
     *wrapper, inner = name.split()
     if not wrapper or inner == "median":
         return []
-    return [pytest.mark.extra if inner in ("mean", "flag", "multi_krum") else pytest.mark.slow]
+    return [pytest.mark.ci if inner in ("mean", "flag", "multi_krum") else pytest.mark.release]
 
 
 @pytest.fixture(params=[pytest.param(name, marks=marks_of(name)) for name in RULES])
@@ -375,6 +375,7 @@ INSIDE_THE_BOX = ("median", "trimmed_mean")
 """Rules whose result stays between the least and the largest honest value of every coordinate."""
 
 
+@pytest.mark.release(only=["auto", "centred_clipping", "geometric_median", "voices"])
 def test_f_attackers_do_not_move_a_robust_rule_far(rule: Rule, request: pytest.FixtureRequest) -> None:
     """|A - mean_H| <= (1 + 2 (n - f) / (n - 2 f)) max_i |g_i - mean_H|, the geometric median's bound; the mean leaves.
 
@@ -421,7 +422,42 @@ def attacks(federation: Federation) -> dict[str, Any]:
     }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "alignins",
+        "cge",
+        "cs_plus",
+        "dnc",
+        "fldetector",
+        "foolsgold",
+        "krum",
+        "learned_weights",
+        "meamed",
+        "mean",
+        "median",
+        "monna",
+        "multi_krum",
+        "normalised_mean",
+        "phocas",
+        "robust_lr",
+        "arc mean",
+        "arc multi_krum",
+        "bucketing mean",
+        "clip mean",
+        "clip median",
+        "clip multi_krum",
+        "delta_sum mean",
+        "delta_sum median",
+        "delta_sum multi_krum",
+        "history mean",
+        "nnm mean",
+        "nnm multi_krum",
+        "rare_inputs mean",
+        "variance_correction mean",
+        "variance_correction median",
+    ]
+)
 def test_kappa_of_a_robust_rule_is_small_under_every_attack(
     rule: Rule, attacks: dict[str, Any], request: pytest.FixtureRequest
 ) -> None:
@@ -732,6 +768,7 @@ def test_client_updates_are_what_the_broadcast_expects(
         assert fingerprint(broadcast) == sent
 
 
+@pytest.mark.ci
 def test_training_a_block_equals_training_its_clients_one_by_one(method: Method, home: Federation) -> None:
     """Another block size is another order of arithmetic, so bits may differ; numbers may not."""
     for round, state, block in exchanges(method, home):
@@ -789,6 +826,7 @@ def test_a_state_is_evaluated_by_loss_and_metrics(method: Method, home: Federati
     assert fingerprint([state, x, y]) == before
 
 
+@pytest.mark.ci
 def test_a_state_evaluator_gives_repeatable_metrics_and_changes_nothing(
     method: Method, home: Federation, fingerprint: Fingerprint
 ) -> None:
@@ -834,6 +872,7 @@ def test_an_optimizer_takes_the_steps_of_its_torch_reference(name: str) -> None:
         torch.testing.assert_close(state[own], held.reshape(state[own].shape))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", engines())
 def test_an_engine_trains_the_federations_own_model(name: str, tiny: Callable[..., Experiment]) -> None:
     federations = [
@@ -885,6 +924,7 @@ def test_a_model_maps_images_to_one_output_a_class(name: str) -> None:
     assert module(torch.zeros(2, 1, 28, 28)).shape == (2, 7)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", PREDICTORS)
 def test_a_model_begins_from_the_seed_and_is_evaluated_row_by_row(
     name: str, tiny: Callable[..., Experiment], fingerprint: Fingerprint, tmp_path: Path

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from paths import ROOT
 from safetensors.torch import load_file
 
@@ -109,13 +109,17 @@ METHODS = [name for name in (*registry.members("method"), *registry.members("wra
 METHODS.remove("local")  # which sends nothing, and refuses every rule
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["ditto"])
 @pytest.mark.parametrize("method", [name for name in METHODS if name != "exact_diffusion"])  # which needs peers
 def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     assert_bounded(tiny, run_in, tables_of(method))
 
 
-@pytest.mark.parametrize("method", quick(METHODS, "sgd", "fedsyn", "ggeur"))
+@pytest.mark.ci
+@pytest.mark.release(unless=["sgd"])
+@pytest.mark.parametrize("method", in_ci(METHODS, "sgd", "fedsyn", "ggeur"))
 def test_each_field_of_each_method_in_gossip(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     if "gossip" not in Federation(tiny(**tables_of(method))).method.modes:
@@ -139,7 +143,7 @@ def train(message, context):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     "wrapper", ["delta_sum", "variance_correction", {"name": "variance_correction", "policy": "paper"}]
 )
@@ -147,7 +151,7 @@ def test_each_field_under_the_wrappers_of_gossip(wrapper, tiny, run_in):
     assert_bounded(tiny, run_in, {"model": BATCH_NORM, **GOSSIP}, wrappers=[wrapper])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_each_field_under_clipping_around_the_mean(tiny, run_in):
     assert_bounded(tiny, run_in, {"model": BATCH_NORM}, "mean", ["arc"])
 
@@ -169,6 +173,7 @@ class Summing(MethodWrapper):
         return {"model": state["model"] + inbox.aggregate.float() / len(inbox.clients)}
 
 
+@pytest.mark.ci
 def test_a_custom_exchange_that_bypasses_the_rule_is_refused(tiny, run_in):
     training = {"wrappers": [Summing]}
     with pytest.raises(FedgenError, match=r"bypasses aggregation.rule.*aggregation.scope"):
@@ -192,6 +197,7 @@ def test_an_error_cannot_hide_in_the_field_with_the_smaller_values():
     assert 100 < aggregate[200:].std() < 500
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["scaffold", "feddyn"])
 def test_the_robust_form_of_a_method_equals_the_published_one_under_the_mean(method, tiny, run_in):
     def model(name, **aggregation):
@@ -243,6 +249,7 @@ class FalseLoss(LocalSgd):
         return replace(update, metrics={"train_loss": update.metrics["train_loss"] + 1e6 * (block.clients == 0)})
 
 
+@pytest.mark.ci
 def test_one_client_cannot_set_the_metric_that_stops_the_run(tiny, run_in):
     experiment = tiny(
         training={"method": FalseLoss},
@@ -252,7 +259,7 @@ def test_one_client_cannot_set_the_metric_that_stops_the_run(tiny, run_in):
     assert run_in(experiment).metrics["train_loss"] < 3
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_false_statistics_cost_no_accuracy_and_stored_runs_keep_their_aggregation(tiny, run_in):
     def experiment(rounds, **aggregation):
         return tiny(
@@ -294,6 +301,7 @@ def test_attackers_cannot_get_most_of_the_weight_by_copying_the_largest_client()
     assert weights[:3].sum() < weights.sum() / 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{"federation": {"cohort": 1.0}}, GOSSIP], ids=["star", "gossip"])
 def test_equal_weights_ignore_what_an_attacker_reports(tables, tiny, run_in):
     byzantine = {"attack": {"name": f"{__name__}:OneField", "field": WEIGHT}, "clients": [2]}
@@ -301,6 +309,7 @@ def test_equal_weights_ignore_what_an_attacker_reports(tables, tiny, run_in):
     assert abs(load_file(result.folder / "model.safetensors")["1.weight"].mean()) < 0.3
 
 
+@pytest.mark.ci
 def test_reported_weights_in_gossip(tiny, run_in):
     byzantine = {"attack": {"name": f"{__name__}:OneField", "field": WEIGHT}, "clients": [2]}
     aggregation = {"weights": "samples", "wrappers": [{"name": "clip", "radius": 100.0}]}
@@ -309,13 +318,14 @@ def test_reported_weights_in_gossip(tiny, run_in):
     assert abs(load_file(result.folder / "model.safetensors")["1.weight"].mean()) < 0.3
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("f", "wrappers"), [(0, ["clip"]), (1, ["clip", "variance_correction"])])
 def test_each_field_under_clipping_on_a_ring(f, wrappers, tiny, run_in):
     tables = {"model": BATCH_NORM, **GOSSIP, "gossip": {"topology": "ring"}}
     assert_bounded(tiny, run_in, tables, "mean", wrappers, f)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_a_returning_peer_does_not_copy_an_attackers_model(clock, tiny, run_in):
     experiment = tiny(

@@ -20,6 +20,8 @@ MIXING = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["loss"])
 @pytest.mark.parametrize("case", MIXING)
 def test_results_do_not_depend_on_the_block_size(run_in, case):
     tables = MIXING[case]
@@ -32,6 +34,7 @@ def test_results_do_not_depend_on_the_block_size(run_in, case):
     torch.testing.assert_close(*(load_file(result.folder / "model.safetensors") for result in (together, alone)))
 
 
+@pytest.mark.ci
 def test_a_metric_gets_the_local_test_set_of_one_client(run_in):
     asked = experiment(model={"metrics": [named(parts.batch_size)]}, data={"client_test": 0.3})
     largest = max(map(len, Federation(asked).client_tests))

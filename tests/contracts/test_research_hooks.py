@@ -48,6 +48,7 @@ def test_every_engine_adds_the_term(tiny, engine):
     assert torch.allclose(federation.learner.trainer.train(block, extra_loss=term).rows, expected, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_dp_sgd_clips_the_term_with_each_sample(tiny):
     training, privacy = {"optimizer": {"name": "sgd", "lr": 0.1}}, {"epsilon": 8.0, "unit": "sample"}
     federation = Federation(tiny(model=MLP, training=training, privacy=privacy))
@@ -68,6 +69,7 @@ def example(name, monkeypatch, **tables):
     return experiment.replace(runtime={"backend": "serial"}, tracking={"report": False}, **tables)
 
 
+@pytest.mark.release
 def test_ifca_finds_the_rotations_under_the_median(run_in, monkeypatch):
     robust = run_in(example("ifca", monkeypatch), "median")
     attacked = run_in(example("ifca", monkeypatch, aggregation={"rule": "mean"}), "mean")
@@ -81,18 +83,21 @@ def test_ifca_finds_the_rotations_under_the_median(run_in, monkeypatch):
     assert right[0] < 0.6 < 0.85 < right[1]
 
 
+@pytest.mark.ci
 def test_every_group_has_its_own_memory(run_in, monkeypatch):
     changes = {"aggregation": {"rule": {"name": "centred_clipping", "centre": "last"}}, "federation": {"rounds": 2}}
     result = run_in(example("ifca", monkeypatch, **changes))
     assert {name.partition(".")[0] for name in load_newest(result.folder)[0].rule_memory} == {"group0", "group1"}
 
 
+@pytest.mark.ci
 def test_groups_are_refused_with_client_level_noise(run_in, monkeypatch):
     changes = {"aggregation": {"rule": "mean"}, "byzantine": {"clients": 0, "attack": "none"}}
     with pytest.raises(RunFailed, match="groups have no client-level privacy"):
         run_in(example("ifca", monkeypatch, privacy={"epsilon": 8.0}, **changes))
 
 
+@pytest.mark.release
 def test_fedproto_learns_within_its_epsilon(run_in, monkeypatch):
     result = run_in(example("fedproto", monkeypatch, federation={"rounds": 3}, privacy={"noise": "repeatable"}))
     assert result.metrics["client_accuracy"] > 0.45
@@ -101,6 +106,7 @@ def test_fedproto_learns_within_its_epsilon(run_in, monkeypatch):
     assert result.records[0].bytes.up == 5 * 10 * 32 * 4
 
 
+@pytest.mark.ci
 def test_fedproto_refuses_exact_prototypes_under_an_epsilon(run_in, monkeypatch):
     with pytest.raises(SettingError, match="prototypes without noise"):
         run_in(example("fedproto", monkeypatch, training={"method": {"name": "fedproto:FedProto", "noise": 0.0}}))

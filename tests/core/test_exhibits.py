@@ -59,6 +59,7 @@ def test_there_is_a_sample_of_every_kind() -> None:
     assert {exhibit.kind for exhibit in SAMPLES} == set(KINDS)
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(
     arrays.arrays(
@@ -72,6 +73,7 @@ def test_any_numbers_survive_json_and_non_finite_ones_become_nan(panel: Any) -> 
     assert np.array_equal(again, np.where(np.isfinite(panel), panel, np.nan), equal_nan=True)
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(arrays.arrays(np.uint8, st.tuples(st.integers(1, 3), st.integers(1, 5), st.integers(1, 5))))
 def test_any_pixels_survive(images: Any) -> None:
@@ -137,6 +139,7 @@ def test_a_figure_is_reproducible_svg(exhibit: ReportItem) -> None:
     assert again.svg() == drawn.svg()
 
 
+@pytest.mark.ci
 def test_report_items_and_their_figures_need_no_torch() -> None:
     code = (
         "import sys\n"
@@ -216,6 +219,7 @@ def own(user_module: UserModule) -> None:
     user_module("own", OWN)
 
 
+@pytest.mark.ci
 def test_methods_rules_and_attacks_add_exhibits_to_the_report(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -237,12 +241,14 @@ def test_methods_rules_and_attacks_add_exhibits_to_the_report(
     assert names >= {"looks", "exhibit-accuracy", "accuracy", "c"}, "the picture of the metric is not overwritten"
 
 
+@pytest.mark.ci
 def test_a_run_without_exhibits_writes_no_exhibits_file(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     assert not (run_in(tiny(**RUN), "run").folder / "exhibits.jsonl").exists()
 
 
+@pytest.mark.ci
 def test_without_a_report_no_exhibits_are_collected(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -250,6 +256,7 @@ def test_without_a_report_no_exhibits_are_collected(
     assert not (run_in(chosen, "run").folder / "exhibits.jsonl").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "told"),
     [
@@ -279,6 +286,7 @@ def test_exhibits_that_cannot_be_called_are_named_before_the_run(own: None, tiny
         Federation(tiny(training={"method": "own:Misspelt"}))
 
 
+@pytest.mark.ci
 def test_wrappers_forward_the_report_items_of_their_inner_component(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -288,6 +296,7 @@ def test_wrappers_forward_the_report_items_of_their_inner_component(
     assert {name for _, _, name in kept(folder)} == {"looks", "words", "digits", "plain"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_exhibits_do_not_change_the_result(
     mode: str, own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -300,6 +309,7 @@ def test_exhibits_do_not_change_the_result(
     assert words[0]["text"].startswith("peers 0 False" if mode == "gossip" else "clients 0 False")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("every", [1, 3])
 def test_a_run_that_was_stopped_holds_the_same_exhibits(
     every: int,
@@ -339,6 +349,7 @@ def test_a_run_that_was_stopped_holds_the_same_exhibits(
     assert named[0] == named[1]
 
 
+@pytest.mark.ci
 def test_a_damaged_exhibit_log_leaves_the_rest_of_the_report_intact(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -352,6 +363,7 @@ def test_a_damaged_exhibit_log_leaves_the_rest_of_the_report_intact(
     assert "exhibits.jsonl, line 1, is damaged" in write_report(folder).read_text()
 
 
+@pytest.mark.ci
 def test_the_example_shows_its_own_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A method beside its experiment file: one image a digit, and every test sample in one place of the map."""
     examples = ROOT / "examples"

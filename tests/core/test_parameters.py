@@ -20,6 +20,7 @@ def rows_of(layout: Layout, lead: tuple[int, ...], dtype: torch.dtype = torch.fl
     return torch.arange(torch.Size(shape).numel(), dtype=dtype).reshape(shape)
 
 
+@pytest.mark.ci
 @given(LAYOUTS, LEADS, st.sampled_from([torch.float32, torch.float64, torch.int8]))
 @settings(max_examples=100)
 def test_view_and_flatten_are_inverse(layout: Layout, lead: tuple[int, ...], dtype: torch.dtype) -> None:
@@ -40,6 +41,7 @@ def test_columns_follow_the_order_of_the_names() -> None:
     assert tensors["bias"].tolist() == [6, 7]
 
 
+@pytest.mark.ci
 @given(LAYOUTS, LEADS)
 @settings(max_examples=100)
 def test_views_share_the_rows_memory(layout: Layout, lead: tuple[int, ...]) -> None:
@@ -49,6 +51,7 @@ def test_views_share_the_rows_memory(layout: Layout, lead: tuple[int, ...]) -> N
     assert torch.equal(rows, rows_of(layout, lead) + 1)
 
 
+@pytest.mark.ci
 @given(LAYOUTS, LEADS)
 @settings(max_examples=100)
 def test_flatten_copies(layout: Layout, lead: tuple[int, ...]) -> None:
@@ -72,6 +75,7 @@ def test_columns_that_do_not_fit_are_refused() -> None:
         Layout({"weight": (2,)}).view(torch.zeros(3))
 
 
+@pytest.mark.ci
 @given(st.integers(0, 40), st.integers(0, 5), st.sampled_from([torch.float32, torch.float64, torch.int64, torch.bool]))
 @settings(max_examples=100)
 def test_canonical_is_contiguous_and_aligned_with_the_same_numbers(offset: int, rows: int, dtype: torch.dtype) -> None:

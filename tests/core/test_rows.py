@@ -57,6 +57,7 @@ def bytes_of(tensor: Tensor) -> bytes:
     return tensor.contiguous().numpy().tobytes()
 
 
+@pytest.mark.ci
 @given(st.integers(0, 500), st.integers(1, 200))
 @settings(max_examples=100)
 def test_slices_cover_every_column_once(size: int, width: int) -> None:
@@ -66,6 +67,7 @@ def test_slices_cover_every_column_once(size: int, width: int) -> None:
     assert all(each.stop - each.start == width for each in columns[:-1])
 
 
+@pytest.mark.ci
 @given(**SIZES, dtype=DTYPES)
 @settings(max_examples=100)
 def test_local_rows_match_plain_torch(n: int, d: int, width: int, dtype: torch.dtype) -> None:
@@ -80,6 +82,7 @@ def test_local_rows_match_plain_torch(n: int, d: int, width: int, dtype: torch.d
     torch.testing.assert_close(rows.norms(), lengths, rtol=1e-13, atol=0)
 
 
+@pytest.mark.ci
 @given(**SIZES, dtype=DTYPES)
 @settings(max_examples=100)
 def test_maps_match_plain_torch(n: int, d: int, width: int, dtype: torch.dtype) -> None:
@@ -134,7 +137,7 @@ def test_maps_keep_the_columns(where: str, federation: Federation) -> None:
     assert kept.collect().shape == (3, 100)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @given(**SIZES, dtype=DTYPES, data=st.data())
 @settings(max_examples=50)
 def test_sliced_rows_give_the_bits_of_local_rows(
@@ -150,6 +153,7 @@ def test_sliced_rows_give_the_bits_of_local_rows(
     assert same_bits(spread.map(total).collect(), local.map(total).collect())
 
 
+@pytest.mark.ci
 @given(n=st.integers(1, 9), d=st.sampled_from([1, 63, 64, 200, 8_193]), width=st.sampled_from([64, 65_536]))
 @settings(max_examples=100)
 def test_adding_in_the_pass_that_measures_gives_the_same_bits(n: int, d: int, width: int) -> None:

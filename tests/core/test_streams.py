@@ -48,6 +48,7 @@ def test_known_answers(counter: tuple[int, ...], key: tuple[int, int], expected:
     assert scalar_philox(counter, key) == list(expected)
 
 
+@pytest.mark.ci
 @given(SEEDS, st.text(max_size=8), ROUNDS, st.lists(CLIENTS, min_size=1, max_size=4), st.integers(0, 11))
 @settings(max_examples=100)
 def test_words_are_those_of_the_scalar_reference(
@@ -63,6 +64,7 @@ def test_words_are_those_of_the_scalar_reference(
         assert int(words[row, position]) == scalar_philox(counter, key)[position % 4]
 
 
+@pytest.mark.ci
 @needs_kernels
 @given(SEEDS, st.text(max_size=8), ROUNDS, st.lists(CLIENTS, max_size=4), st.integers(0, 2**32 - 9), st.integers(0, 9))
 @settings(max_examples=100)
@@ -81,7 +83,7 @@ def test_drawing_for_zero_clients_gives_an_empty_tensor() -> None:
     assert Streams(0).uniform("shuffle", 0, torch.tensor([], dtype=torch.int64), 3).shape == (0, 3)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("draw", ["uniform", "normal"])
 @given(SEEDS, st.lists(CLIENTS, min_size=1, max_size=6), st.integers(1, 9), st.data())
 def test_a_client_draws_the_same_alone_and_in_any_block(
@@ -162,6 +164,7 @@ def test_different_streams_do_not_correlate(other: object) -> None:
     assert abs(torch.corrcoef(pair.double())[0, 1]) < 5 / 100_000**0.5
 
 
+@pytest.mark.ci
 @given(SEEDS, st.integers(0, 2**32 - 1))
 @settings(max_examples=100)
 def test_a_seed_for_a_library_has_63_bits(seed: int, client: int) -> None:

@@ -111,6 +111,7 @@ def test_any_bytes_are_malformed(message: bytes) -> None:
         decode(message, LAYOUT, 3, 7)
 
 
+@pytest.mark.ci
 @given(st.integers(0, len(MESSAGE) - 1), st.integers(1, 255))
 @settings(max_examples=100)
 def test_a_changed_byte_is_found_or_is_a_number(place: int, change: int) -> None:

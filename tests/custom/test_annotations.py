@@ -165,6 +165,8 @@ def experiment_of(tiny, script, **tables):
     return tiny(data={"dataset": script.data, "clients": 4}, **tables)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["fit", "rule", "callable_rule", "backdoor"])
 @pytest.mark.parametrize("case", CASES)
 def test_custom_code_trains_alike_with_and_without_the_future_import(case, script_of, tiny, tmp_path):
     hashes = set()
@@ -190,7 +192,7 @@ def test_an_alias_still_declares_a_path(script_of, tiny, run_in):
     assert run_in(experiment_of(tiny, script, aggregation={"rule": rule})).state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_has_the_traced_program(script_of, tiny, run_in, tmp_path):
     script = script_of(CODE)
     result = run_in(experiment_of(tiny, script, model={"name": script.Net}))
@@ -200,8 +202,8 @@ def test_an_export_has_the_traced_program(script_of, tiny, run_in, tmp_path):
         _ = script.Net.forward.__annotations__
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
+@pytest.mark.release
+@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.needs("ray"))])
 def test_the_code_of_a_script_reaches_workers(backend, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(f"{CODE}\nBACKEND = {backend!r}\n{ON_WORKERS}")

@@ -67,6 +67,7 @@ def parts(user_module: Callable[[str, str], Path]) -> Path:
     return user_module("own_bits", PARTS)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("parts")
 @pytest.mark.parametrize(
     ("tables", "words", "kind"),
@@ -92,6 +93,7 @@ def test_a_module_that_does_not_import(user_module: Callable[[str, str], Path], 
         run(tiny(model={"name": "own_late:Net"}), tmp_path / "run")
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("parts")
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_an_error_in_training_names_file_and_line(mode: str, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
@@ -112,6 +114,7 @@ def test_an_error_in_training_names_file_and_line(mode: str, tiny: Callable[...,
     assert own in write_report(tmp_path / "run").read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("parts")
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_errors_in_evaluation_and_in_a_rule_name_file_and_line(

@@ -203,6 +203,7 @@ class Asking:
     ]
 
 
+@pytest.mark.ci
 def test_the_natural_partition_gives_each_owner_its_samples(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     x, owner = np.random.default_rng(0).normal(size=(40, 3)), np.array(["north", "south", "east", "west"] * 10)
     np.savez(tmp_path / "own.npz", x_train=x, y_train=np.arange(40) % 2, x_test=x, y_test=np.arange(40) % 2,
@@ -252,6 +253,7 @@ def lonely(updates, f, radius):
 """
 
 
+@pytest.mark.ci
 def test_a_function_can_be_used_as_a_rule(
     tiny: Callable[..., Experiment], user_module: UserModule, run_in: Callable[..., Result]
 ) -> None:
@@ -265,6 +267,7 @@ def test_a_function_can_be_used_as_a_rule(
     assert wrapped.state == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "told"),
     [("short", r"rule 'short' must return \[650\] numbers for updates \[4, 650\]; it returned \[3\]"),
@@ -574,6 +577,7 @@ def test_an_optional_method_that_is_not_callable_is_named(
         Federation(tiny(aggregation={"rule": "telling:Rule"}))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "told"),
     [

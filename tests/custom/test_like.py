@@ -43,7 +43,8 @@ CASES = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["measures-{}", "measures-{'client': 1}", "components-{'best': True}"])
 @pytest.mark.parametrize(
     ("case", "request_of"), [*product(CASES, [{}, {"client": 1}]), ("components", {"best": True})], ids=str
 )

@@ -20,7 +20,7 @@ def no_module():
     return 3
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("function", [perceptron, zoo_style])
 def test_a_function_trains_like_the_same_builtin_model(function, tiny, run_in, tmp_path):
     result = run_in(tiny(model={"name": function, "width": 5}))

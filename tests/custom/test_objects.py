@@ -78,6 +78,7 @@ class WithClosure(nn.Module):
         return self.call(x)
 
 
+@pytest.mark.ci
 def test_a_module_trains_from_its_weights_as_in_plain_torch(tmp_path):
     net, data = network(), samples()
     settings = {"data": {"clients": 1, "validation": 0.0, "standardise": False}}
@@ -99,6 +100,7 @@ def class_around(net):
     return Around
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "form", [lambda net: net, lambda net: lambda: nn.Sequential(net), class_around], ids=["instance", "lambda", "class"]
 )
@@ -114,11 +116,13 @@ def test_the_users_objects_are_not_changed(form, tmp_path):
     assert torch.equal(data.tensors[0], samples().tensors[0])
 
 
+@pytest.mark.ci
 def test_a_closure_in_a_module_uses_the_layers_of_the_copy(tmp_path):
     given = [experiment(each, training={"engine": "sequential"}) for each in (WithClosure(), network())]
     assert run(given[0], tmp_path / "a").sha256 == run(given[1], tmp_path / "b").sha256
 
 
+@pytest.mark.ci
 def test_a_hook_on_a_gradient_is_copied(tmp_path):
     net = network()
     net[0].weight.register_hook(torch.zeros_like)
@@ -135,7 +139,7 @@ def test_a_pickled_hook_on_a_gradient_refers_to_its_new_module():
     assert (copy.weight.grad.item(), copy.weight.label) == (6, "kept")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_keeps_a_hook_on_a_gradient(tmp_path):
     net = network()
     net[0].weight.register_hook(torch.zeros_like)
@@ -149,6 +153,7 @@ def hooked():
     return net
 
 
+@pytest.mark.ci
 def test_a_run_warns_of_the_hooks_of_a_module_that_a_function_reuses(tmp_path):
     net = hooked()
     assert any("register_hook" in warning for warning in run(experiment(lambda: net, rounds=1), tmp_path).warnings)
@@ -163,13 +168,14 @@ def test_copies_with_shared_weights_name_their_dropped_hooks():
     assert "'0.weight'" in describe_dropped_hooks(shared.copy(torch.device("cpu"), torch.float32, changing=()))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_hook_that_is_not_copied_gives_a_warning(tmp_path):
     with pytest.warns(UserWarning, match=r"'0\.weight'.*register_hook"):
         experiment(hooked())
     assert any("register_hook" in warning for warning in run(experiment(hooked), tmp_path).warnings)
 
 
+@pytest.mark.ci
 def test_the_model_takes_raw_inputs(tmp_path):
     result = run(experiment(WithClosure(), rounds=5), tmp_path)
     x, y = samples(1).tensors
@@ -180,6 +186,7 @@ def test_the_model_takes_raw_inputs(tmp_path):
         assert torch.equal(model(x=x), model(x))
 
 
+@pytest.mark.ci
 def test_the_model_of_a_client(tmp_path):
     result = run(experiment(training={"method": "ditto"}), tmp_path)
     x = samples(1).tensors[0]
@@ -188,6 +195,7 @@ def test_the_model_of_a_client(tmp_path):
     torch.testing.assert_close(result.model(client=1)(x).softmax(1), expected)
 
 
+@pytest.mark.release
 def test_the_model_of_a_custom_task_also_without_the_objects(tmp_path):
     x, y = samples(1).tensors
     given = Experiment(
@@ -215,6 +223,7 @@ def test_the_model_of_a_custom_task_also_without_the_objects(tmp_path):
     assert same_weights(Result.open(tmp_path).model(like=network(1), client="south"), own)
 
 
+@pytest.mark.ci
 def test_closures_work_as_every_kind_of_function(tmp_path):
     def fit(model, loader, context):
         optimizer = context.optimizer(model)
@@ -230,6 +239,7 @@ def test_closures_work_as_every_kind_of_function(tmp_path):
     assert result.metrics[given.model.metrics[0]] == pytest.approx(result.metrics["accuracy"])
 
 
+@pytest.mark.ci
 def test_resume_takes_equal_objects_and_refuses_others(tmp_path):
     def given(factor=1.0, **changes):
         return experiment(aggregation={"rule": scaled_mean(factor)}, **changes)
@@ -259,6 +269,7 @@ def test_a_variable_that_changes_before_the_run_is_refused(tmp_path):
         run(given, tmp_path)
 
 
+@pytest.mark.ci
 def test_a_folder_opens_without_its_objects_and_has_no_pickles(tmp_path):
     x = samples().tensors[0]
     expected = run(experiment(partial(network, 3)), tmp_path).model()(x)
@@ -274,6 +285,7 @@ def test_a_folder_opens_without_its_objects_and_has_no_pickles(tmp_path):
             result.model(like=other)
 
 
+@pytest.mark.release
 def test_few_samples_identify_data_and_each_experiment_keeps_its_own(tmp_path):
     sets = [Computed(samples()) for _ in range(100)]
     Experiment(data=sets)
@@ -290,13 +302,14 @@ def test_few_samples_identify_data_and_each_experiment_keeps_its_own(tmp_path):
     assert [each.metrics["loss"] for each in study.runs] == losses
 
 
+@pytest.mark.ci
 def test_objects_are_freed_with_their_experiment():
     reference = experiment(network(seed=77)).model.name
     gc.collect()
     assert objects.lookup(reference) is None
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_folder_is_exported_while_the_script_has_the_unchanged_module(tmp_path):
     module = nn.Linear(4, 2)
     run(experiment(module), tmp_path / "run")
@@ -336,9 +349,10 @@ def test_a_refusal_shows_the_line_to_write(tables, line):
         Experiment(**tables)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
-    "backend", [pytest.param("ray", marks=pytest.mark.ray), pytest.param("processes", marks=pytest.mark.slow)]
+    "backend",
+    [pytest.param("ray", marks=pytest.mark.needs("ray")), pytest.param("processes", marks=pytest.mark.release)],
 )
 def test_objects_reach_workers(backend, tmp_path, monkeypatch):
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
@@ -350,7 +364,7 @@ def test_objects_reach_workers(backend, tmp_path, monkeypatch):
     assert run(apart, tmp_path / "apart").sha256 == run(given, tmp_path / "serial").sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_sweep_varies_objects(tmp_path):
     study = sweep(experiment(), out=tmp_path / "study", grid={"model.name": [network(1), network(2)]}, runs_at_once=1)
     alone = {run(experiment(network(seed)), tmp_path / str(seed)).sha256 for seed in (1, 2)}
@@ -380,7 +394,7 @@ print(first)
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_identity_is_the_same_in_another_process(tmp_path, capsys):
     (tmp_path / "script.py").write_text(SCRIPT)
     with torch.random.fork_rng(devices=[]):
@@ -389,6 +403,7 @@ def test_the_identity_is_the_same_in_another_process(tmp_path, capsys):
     assert other.decode() == capsys.readouterr().out
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "training", [{}, {"compute_loss": lambda net, xy: functional.cross_entropy(net(xy[0]), xy[1])}]
 )
@@ -401,6 +416,7 @@ def test_a_lazy_module_needs_one_pass_first(training, tmp_path):
     assert run(experiment(net, **tables), tmp_path / "initialised").state == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("optimizer", ["adam", torch.optim.Adagrad])
 def test_sparse_gradients_train_like_dense_ones(optimizer, tmp_path):
     ids = torch.arange(120).reshape(40, 3) % 11
@@ -424,6 +440,7 @@ def test_a_named_tuple_is_a_setting_like_any_tuple():
 LARGE = torch.arange(1 << 20, dtype=torch.float32)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tensor",
     [

@@ -23,7 +23,7 @@ def data():
     return {"train": clients, "test": TensorDataset(x[300:], y[300:])}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("form", ["objects", "function", "compute_loss"])
 def test_constants_stay_and_copies_of_a_clients_rows_do_not(form, tmp_path):
     x, y = rows()

@@ -56,7 +56,7 @@ def test_every_exception_keeps_its_message_and_attributes(tiny, run_in):
     assert round_trip(RunExited(result, 3)).code == 3
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_another_process_runs_an_experiment_and_loads_a_model(with_objects, run_in, tmp_path, monkeypatch):
     script = {"__name__": "__main__"}
     exec("def constant(round): return 1.0", script)
@@ -81,7 +81,8 @@ def evaluate(model, loader, context): return {"mean": float(model(X).mean())}
 """
 
 
-@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.extra)])
+@pytest.mark.ci
+@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.ci)])
 def test_a_result_holds_no_samples(is_named, tiny, run_in, tmp_path, monkeypatch):
     script = {"__name__": "__main__"}
     exec(SCRIPT, script)
@@ -112,7 +113,7 @@ class Net(torch.nn.Linear):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["of_parts", "of_lists", "Net"])
 def test_a_result_holds_no_list_of_samples_or_array_of_a_client(name, tiny, run_in, tmp_path, monkeypatch):
     script = {"__name__": "__main__"}
@@ -228,7 +229,8 @@ def pickled_result(name, is_object, has_function, run_in, monkeypatch):
 CALL_MODEL = "import pickle, torch; print(pickle.load(open('result.pkl', 'rb')).model()(torch.ones(1, 4)).tolist())"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("is_object", [False, True])
 @pytest.mark.parametrize(
     "name",
@@ -256,7 +258,7 @@ def test_a_result_holds_the_constants_of_forward_and_no_raw_data(name, is_object
     assert (b"class 11" in contents) == (name == "Stores")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("has_function", [False, True])
 def test_a_result_holds_no_samples_although_forward_reads_them(has_function, run_in, tmp_path, monkeypatch):
     _, contents = pickled_result("Centres", False, has_function, run_in, monkeypatch)
@@ -278,6 +280,7 @@ class Net(torch.nn.Linear):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rows", [20, 83])
 def test_a_constant_that_the_data_function_reads_stays_but_its_raw_data_do_not(rows, run_in, monkeypatch):
     script = {"__name__": "__main__", "ROWS": rows}
@@ -313,6 +316,7 @@ class Imported(torch.nn.Module):
         return self(self.data)
 
 
+@pytest.mark.ci
 def test_a_module_of_an_imported_class_keeps_its_constants_and_no_raw_data(run_in):
     raw, table = 50 + torch.rand(83, 4), torch.rand(90, 4)
     samples = torch.utils.data.TensorDataset(raw[:70] - 50, torch.arange(70) % 4)
@@ -354,8 +358,9 @@ def test_code_that_reads_an_experiment_or_a_result_is_sent_without_their_objects
     assert not any([*experiment.objects, *result.objects])
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray), "study"])
+@pytest.mark.ci
+@pytest.mark.release(unless=["processes"])
+@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.needs("ray")), "study"])
 def test_workers_get_the_objects_only_once(backend, with_objects, tmp_path):
     with patch.object(carried_objects, "dumps", side_effect=AssertionError) as second_copy:
         if backend == "study":
@@ -365,6 +370,7 @@ def test_workers_get_the_objects_only_once(backend, with_objects, tmp_path):
     assert (state, second_copy.called) == ("completed", False)
 
 
+@pytest.mark.ci
 def test_runs_in_overlapping_threads_advise_processes(tiny, tmp_path):
     both_train = Barrier(2, timeout=60)
 

@@ -44,6 +44,7 @@ RANDOM = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", RANDOM)
 def test_workers_and_a_resume_change_nothing(tmp_path, case):
     whole = experiment(**RANDOM[case]).replace(federation={"rounds": 3})
@@ -58,6 +59,7 @@ def test_workers_and_a_resume_change_nothing(tmp_path, case):
     assert (first.sha256, first.metrics, first.saved_metrics) == (second.sha256, second.metrics, second.saved_metrics)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["stacked", "vmap", "sequential"])
 def test_the_numbers_differ_by_seed_round_and_block(engine):
     drawn = set()
@@ -73,6 +75,7 @@ def test_the_numbers_differ_by_seed_round_and_block(engine):
     assert len(drawn) == 2 * 3 * 3
 
 
+@pytest.mark.ci
 def test_a_hook_restores_the_generators_and_survives_a_copy():
     federation = Federation(experiment(training={"schedule": named(parts.RandomSchedule)}))
     schedule = federation.learner.trainer.schedule
@@ -81,6 +84,7 @@ def test_a_hook_restores_the_generators_and_survives_a_copy():
     assert before == pickle.dumps((torch.get_rng_state().tolist(), np.random.get_state(), random.getstate()))
 
 
+@pytest.mark.ci
 def test_built_in_components_and_given_objects_are_left_alone():
     federation = Federation(experiment())
     assert "client_update" not in vars(federation.method)
@@ -90,6 +94,7 @@ def test_built_in_components_and_given_objects_are_left_alone():
     assert not vars(metric)
 
 
+@pytest.mark.ci
 def test_a_stored_run_keeps_the_samples_that_its_script_had_seeded(tmp_path):
     data = {"dataset": named(parts.RandomSquares), "seed_loading": False}
     with own_global_generators():

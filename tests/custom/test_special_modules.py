@@ -54,20 +54,21 @@ SCRIPTED = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", SCRIPTED)
 def test_a_scripted_model_is_refused(train, case):
     with pytest.raises(fedgen.SettingError, match="TorchScript"):
         train(SCRIPTED[case]())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_scripted_encoder_is_part_of_the_returned_model(train):
     result = train(nn.Linear(8, 2), encoder=scripted(8))
     loss = nn.functional.cross_entropy(result.model()(X[96:]), Y[96:])
     assert loss.item() == pytest.approx(result.metrics["loss"], abs=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_exported_encoder_is_refused(train):
     with pytest.raises(fedgen.SettingError, match=r"torch\.export"):
         train(nn.Linear(8, 2), encoder=torch.export.export(mlp(8), (X[:2],)).module())
@@ -78,14 +79,14 @@ class Noisy(nn.Linear):
         return z + torch.randn_like(z) + 0 * super().forward(z)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_generators_own_noise_is_independent_of_z(train):
     result = train(gan(Noisy(64, 64), mlp(1)))
     samples = fedgen.sample(result.folder, 500).x
     assert float(samples.std()) == pytest.approx(2**0.5, abs=0.03)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_gradient_penalty_differentiates_attention_twice(train):
     attention = nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0, batch_first=True)
     critic = nn.Sequential(nn.Unflatten(1, (8, 8)), attention, nn.Flatten(), nn.Linear(64, 1))

@@ -483,6 +483,8 @@ def forget(folder: Path, *names: str):
     path.write_text(json.dumps(environment))
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("names", [NUMBERED, ["heart_train", "heart_test"]])
 def test_a_run_and_a_study_of_the_last_reading_keep_their_clients_and_metrics(experiment, write, tmp_path, names):
     write(names)
@@ -517,6 +519,8 @@ def make_earlier(folder: Path):
         path.write_text(re.sub(r"(, |\n)splits_by_name = false", "", path.read_text()))
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("data", [{}, {"partition": "iid", "clients": 3}])
 def test_a_stored_run_keeps_its_clients_and_labels_and_warns(experiment, write, tmp_path, data):
     write(PAIRS)
@@ -533,6 +537,7 @@ def test_a_stored_run_keeps_its_clients_and_labels_and_warns(experiment, write, 
     assert ("were trained on" in warnings, "their ranks" in warnings) == (True, is_table)
 
 
+@pytest.mark.ci
 def test_a_stored_run_and_study_keep_the_default_partition_of_a_regression(experiment, write, tmp_path):
     write(["all"])
     model = {"loss": nn.L1Loss(), "metrics": ["absolute_error"]}

@@ -68,7 +68,7 @@ def test_folders_of_splits_are_no_clients(folders, clients, tmp_path):
     assert experiment_on(write_images(tmp_path, folders)).data.clients == clients
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_sweep_over_the_clients_has_one_partition(scans, tmp_path):
     study = fedgen.sweep(
         experiment_on(scans), out=tmp_path, grid={"data.clients": [2, 3]}, runs_at_once=1, progress=False

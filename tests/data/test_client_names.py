@@ -43,6 +43,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return place / "run"
 
 
+@pytest.mark.ci
 def test_output_files_contain_client_names(folder: Path) -> None:
     with (folder / "clients.csv").open(encoding="utf-8", newline="") as file:
         assert [line["name"] for line in csv.DictReader(file)] == ["'=Basel", *OWNERS[1:]]
@@ -50,6 +51,7 @@ def test_output_files_contain_client_names(folder: Path) -> None:
     assert {(event["client"], event["name"]) for event in rejected} == {(2, OWNERS[2])}
 
 
+@pytest.mark.ci
 def test_events_about_several_clients_list_names_and_numbers(folder: Path, tmp_path: Path) -> None:
     admitted = [event for event in read_lines(folder / "events.jsonl") if event["event"] == "admitted"]
     assert [(event["clients"], event["names"]) for event in admitted] == [([0, 1], OWNERS[:2])] * 4
@@ -66,6 +68,7 @@ def test_events_about_several_clients_list_names_and_numbers(folder: Path, tmp_p
     assert drawn in [f"clients {name}" for name in OWNERS]
 
 
+@pytest.mark.ci
 def test_a_loss_that_is_not_finite_has_the_name_of_its_client(
     folder: Path, tmp_path: Path, registered: Callable[..., Any]
 ) -> None:
@@ -83,6 +86,7 @@ def test_a_loss_that_is_not_finite_has_the_name_of_its_client(
     assert words.endswith("; metrics train loss; clients =Basel, Bern")
 
 
+@pytest.mark.ci
 def test_figures_of_a_graph_show_client_names(folder: Path, tmp_path: Path) -> None:
     given = ["--set", "federation.mode=gossip", "--set", "gossip.topology=ring", "--set", "byzantine.clients=0"]
     for name, owner in (("named.svg", "Bern"), ("numbered.svg", "1")):
@@ -97,6 +101,7 @@ def test_figures_of_a_graph_show_client_names(folder: Path, tmp_path: Path) -> N
     assert ">Bern</text>" in (tmp_path / "run" / "figures" / "network.svg").read_text("utf-8")
 
 
+@pytest.mark.ci
 def test_the_client_table_of_gossip_has_no_admission_columns(tmp_path: Path) -> None:
     experiment = Experiment(
         data={"clients": 6}, model={"name": "logistic"}, federation={"mode": "gossip", "rounds": 2},
@@ -107,6 +112,7 @@ def test_the_client_table_of_gossip_has_no_admission_columns(tmp_path: Path) -> 
     assert table.heads == ("peer", "samples", "main classes")
 
 
+@pytest.mark.ci
 def test_main_classes_are_readable_if_labels_are_numbers(tmp_path: Path) -> None:
     (tmp_path / "partition.json").write_text("[[0, 1, 2, 3, 4], [5, 6, 7]]")
     labels = np.array([5, 5, 5, 1, 0, 1, 1, 1])
@@ -133,6 +139,7 @@ def test_main_classes_are_readable_if_labels_are_numbers(tmp_path: Path) -> None
     assert "Auc" not in page
 
 
+@pytest.mark.ci
 def test_the_report_lists_every_client_with_the_worst_first(folder: Path) -> None:
     table = client_table(RunFolder.read(folder), most=300)
     assert table is not None
@@ -148,6 +155,7 @@ def test_the_report_lists_every_client_with_the_worst_first(folder: Path) -> Non
     assert "Bern" in (folder / "figures" / "partition.svg").read_text(encoding="utf-8")
 
 
+@pytest.mark.ci
 def test_samples_without_an_owner_form_a_named_client(tmp_path: Path) -> None:
     rows = [f"{('', 'day', 'heart')[number % 3]},{number % 7},{number % 2}" for number in range(60)]
     (tmp_path / "people.csv").write_text("\n".join(["ward,a,label", *rows]))

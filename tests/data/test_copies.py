@@ -146,7 +146,7 @@ def test_distinct_rows_of_zeros_and_ones_never_collide():
     assert len(np.unique(number_samples(bits, bits[:100]))) == 4096
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["rows.csv", "renamed.csv"])
 def test_a_stored_run_keeps_its_split_and_passes_it_on_with_its_weights(name, tmp_path):
     numbers, x = copies()

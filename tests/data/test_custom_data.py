@@ -100,7 +100,7 @@ def test_a_column_may_have_the_name_of_one_of_its_values(tmp_path: Path) -> None
     assert load(tmp_path, "table").classes == ("0", "1")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_numbers_are_predicted_and_a_file_may_lack_a_header(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", [f"{each},{each / 4}" for each in range(10)])
     data = load(tmp_path, "table", header=False, kind="numbers")
@@ -433,6 +433,7 @@ def others(user_module: Callable[[str, str], Path]) -> None:
     user_module("others", OTHERS)
 
 
+@pytest.mark.ci
 def test_data_sets_of_other_libraries_are_named_by_import_path(others: None, tmp_path: Path) -> None:
     data = load(tmp_path, "others:Split", scale=2.0)
     assert (len(data.y), len(data.test_y), data.classes) == (15, 5, ("even", "odd"))
@@ -466,6 +467,7 @@ def begun(patients: Path, **data: object) -> Path:
     return result.folder
 
 
+@pytest.mark.ci
 def test_the_example_of_a_table_learns_and_refuses_changed_rows(patients: Path) -> None:
     """Its files are beside the experiment, wherever the run is resumed."""
     folder = begun(patients)
@@ -477,6 +479,7 @@ def test_the_example_of_a_table_learns_and_refuses_changed_rows(patients: Path) 
         resume(folder, rounds=21)
 
 
+@pytest.mark.ci
 def test_a_changed_file_of_lists_is_refused(patients: Path) -> None:
     lists = patients.with_name("split.json")
     lists.write_text(json.dumps([[*range(80)], [*range(80, 160)]]))
@@ -486,6 +489,7 @@ def test_a_changed_file_of_lists_is_refused(patients: Path) -> None:
         resume(folder, rounds=4)
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(find_spec("datasets") is None, reason="pip install datasets runs this test")
 @pytest.mark.filterwarnings("ignore")  # of the other library
 def test_hugging_faces_data_sets_give_their_names(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
@@ -511,6 +515,7 @@ def test_a_file_given_as_data_set_is_refused_and_its_reader_is_suggested() -> No
     assert "\n" not in str(refused.value)
 
 
+@pytest.mark.ci
 def test_run_takes_the_file_of_an_experiment_too(patients: Path) -> None:
     """With the data beside it, as the command does."""
     text = patients.read_text() + "\n[tracking]\nreport = false\n"

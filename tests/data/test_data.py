@@ -41,7 +41,6 @@ def labels_and_clients(draw: st.DrawFn) -> tuple[np.ndarray[Any, Any], int]:
     return np.array(labels, np.int64), clients
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(labels_and_clients(), st.integers(0, 99))
 @settings(max_examples=40)
@@ -94,7 +93,6 @@ def test_dirichlet_skew_grows_as_alpha_falls() -> None:
     assert all(after - before > 0.02 for before, after in pairwise(shares))
 
 
-@pytest.mark.quick
 @given(st.integers(1, 12), st.integers(1, 8), st.sampled_from([0.01, 0.3, 10.0]), st.integers(0, 20))
 @settings(max_examples=100)
 def test_dirichlet_gives_every_client_its_minimum_where_there_is_enough(
@@ -127,6 +125,7 @@ def test_digits_has_the_test_set_that_published_figures_use() -> None:
     assert ((held - every / 5).abs() < 1).all()
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 99), min_size=1))
 @settings(max_examples=100)
 def test_small_numbers_are_read_as_numpy_reads_them(numbers: list[int]) -> None:
@@ -134,14 +133,15 @@ def test_small_numbers_are_read_as_numpy_reads_them(numbers: list[int]) -> None:
     assert np.array_equal(small_numbers(text.encode()), np.loadtxt([text], delimiter=",", ndmin=1))
 
 
+@pytest.mark.ci
 def test_digits_is_the_same_whatever_the_seed(tiny: Callable[..., Experiment]) -> None:
     first, second = (Federation(tiny(experiment={"seed": seed})) for seed in (1, 2))
     assert first.dataset.sha256 == second.dataset.sha256
     assert not torch.equal(first.validation_indices, second.validation_indices)
 
 
-@pytest.mark.extra
-@pytest.mark.data("mnist/mnist.npz")
+@pytest.mark.ci
+@pytest.mark.needs(data=["mnist/mnist.npz"])
 def test_mnist_matches_its_source(data_dir: Path) -> None:
     """Class counts of the training set and mean 33.3184 of 0 .. 255 are those of the data directory's SOURCE.md."""
     mnist = Mnist().load(data_dir)
@@ -153,8 +153,8 @@ def test_mnist_matches_its_source(data_dir: Path) -> None:
     assert (mnist.y.diff() >= 0).all(), "canonical order begins with the class"
 
 
-@pytest.mark.extra
-@pytest.mark.data("mnist/mnist.npz")
+@pytest.mark.release
+@pytest.mark.needs(data=["mnist/mnist.npz"])
 def test_mnist_does_not_depend_on_the_order_of_its_file(data_dir: Path, tmp_path: Path) -> None:
     with np.load(data_dir / "mnist" / "mnist.npz") as file:
         arrays = dict(file)
@@ -167,8 +167,8 @@ def test_mnist_does_not_depend_on_the_order_of_its_file(data_dir: Path, tmp_path
     assert Mnist().load(tmp_path).sha256 == Mnist().load(data_dir).sha256
 
 
-@pytest.mark.extra
-@pytest.mark.data("office_caltech10/mobilenetv1_pw12.npz")
+@pytest.mark.ci
+@pytest.mark.needs(data=["office_caltech10/mobilenetv1_pw12.npz"])
 def test_office_is_split_as_published(data_dir: Path) -> None:
     """Seventy percent of 958, 1123, 157 and 295; the generator draws the skew's shares before it shuffles."""
     office = OfficeCaltech10(seed=1, beta=0.1).load(data_dir)
@@ -186,8 +186,8 @@ def test_office_is_split_as_published(data_dir: Path) -> None:
     torch.testing.assert_close(cosines, expected, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.extra
-@pytest.mark.data("office_caltech10/mobilenetv1_pw12.npz")
+@pytest.mark.release
+@pytest.mark.needs(data=["office_caltech10/mobilenetv1_pw12.npz"])
 def test_accuracy_is_reported_domain_by_domain(data_dir: Path, run_in: Callable[..., Result]) -> None:
     """The clients of seed 1 hold 35, 235, 39 and 65 samples; the mean of the domains is no mean of samples."""
     experiment = Experiment(
@@ -211,7 +211,8 @@ def test_accuracy_is_reported_domain_by_domain(data_dir: Path, run_in: Callable[
     assert 0 <= validated["validation_domain_accuracy"] <= 1
 
 
-@pytest.mark.data("banking77/minilm.npz")
+@pytest.mark.ci
+@pytest.mark.needs(data=["banking77/minilm.npz"])
 def test_banking77_matches_its_source(data_dir: Path) -> None:
     banking = Banking77().load(data_dir)
     assert (tuple(banking.x.shape), tuple(banking.test_x.shape)) == ((10_003, 384), (3_080, 384))
@@ -282,7 +283,7 @@ def test_canonical_order_of_a_small_file(tmp_path: Path) -> None:
     assert (mnist.x[:, 0] * 255).round().to(torch.uint8).tolist() == images[[2, 0, 1]].tolist()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_mnist_from_openml_is_the_file_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """OpenML has 70,000 rows of 784 numbers and labels as text, training first; the file is written for next time."""
     images, labels = np.zeros((70_000, 784), np.uint8), (np.arange(70_000) % 10).astype(str).astype(object)
@@ -322,7 +323,7 @@ BROKEN_FILES: dict[str, Callable[[Path], Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "damage",
     [*BROKEN_FILES],
@@ -346,6 +347,7 @@ def trouble_with(folder: Path) -> str:
     return message
 
 
+@pytest.mark.ci
 def test_an_unwritable_data_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     answer = np.zeros((70_000, 784), np.uint8), np.zeros(70_000, np.int64)
@@ -443,7 +445,6 @@ def test_class_counts_match_the_labels_of_each_client(federation: Federation) ->
         assert counts[client].tolist() == [labels.count(label) for label in range(10)]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("cohort", [1, 5, 12])
 def test_a_cohort_is_distinct_sorted_by_size_and_repeats(cohort: int, tiny: Callable[..., Experiment]) -> None:
     experiment = tiny(data={"partition": "dirichlet"}, federation={"cohort": cohort}, training={"block": 2})
@@ -497,6 +498,7 @@ def test_the_named_clients_attack_from_their_start_round_on(tiny: Callable[..., 
     assert federation.byzantine_among(clients, 3).tolist() == [True, False, True]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [0, 1, 5, 11])
 def test_a_number_of_attackers_is_drawn_from_the_seed(count: int, tiny: Callable[..., Experiment]) -> None:
     drawn = [
@@ -517,6 +519,7 @@ def test_attackers_may_be_resampled_every_round(tiny: Callable[..., Experiment])
     assert torch.equal(federation.byzantine_among(torch.tensor([5, 0]), 7), masks[7][[5, 0]])
 
 
+@pytest.mark.ci
 def test_more_clients_than_samples_is_refused(tiny: Callable[..., Experiment]) -> None:
     with pytest.raises(SettingError, match=r"data\.clients = 1294.*1293.*'digits'"):
         Federation(tiny(data={"clients": 1294}))
@@ -529,7 +532,6 @@ def test_a_model_that_does_not_fit_the_data_is_refused(tiny: Callable[..., Exper
         Federation(tiny(model={"name": "cnn"}))
 
 
-@pytest.mark.quick
 @given(st.integers(1, 4), st.integers(5, 30), st.integers(0, 9))
 @settings(max_examples=100)
 def test_classes_per_client_are_few_and_evenly_held(per_client: int, clients: int, seed: int) -> None:

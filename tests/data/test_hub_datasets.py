@@ -62,7 +62,8 @@ def test_a_missing_folder_gets_advice_for_local_images(name):
         load(name)
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_the_columns_of_cifar100(save):
     name = save({"train": THREE * 3, "test": THREE}, image="img", labels=("fine_label", "coarse_label"))
     with pytest.raises(SettingError, match=r"data\.dataset\.label.*fine_label, coarse_label"):
@@ -72,7 +73,8 @@ def test_the_columns_of_cifar100(save):
     torch.testing.assert_close(dataset.x[:], (dataset.y * 100 / 255).view(-1, 1, 1, 1).expand(9, 3, 6, 6))
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_an_unlabelled_test_split_gives_way_to_the_validation_split(save):
     grey_and_colour = {"image": "picture", "picture": lambda row: png(50, mode="L" if row else "RGB")}
     name = save({"train": THREE * 2, "test": [-1] * 4, "valid": THREE}, **grey_and_colour)
@@ -82,7 +84,8 @@ def test_an_unlabelled_test_split_gives_way_to_the_validation_split(save):
         load(name, test="test")
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_images_without_a_label_are_left_out(save):
     dataset = load(save({"train": [0, -1, 1, 2], "test": [-1, 2]}))
     assert (dataset.y.tolist(), dataset.test_y.tolist(), dataset.places.numbers.tolist()) == (THREE, [2], [0, 2, 3])
@@ -90,14 +93,15 @@ def test_images_without_a_label_are_left_out(save):
     assert "split 'train': 1 of 4 samples" in dataset.remarks[0]
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_integer_labels_are_withheld_only_if_all_are_minus_one(save):
     splits = {"train": THREE * 2, "test": [0], "validation": THREE}
     name = save(splits, labels=(), label=lambda row: [-1, 1][row % 2])
     assert load(name).test_y.tolist() == [0, 1, 0]
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_writers_become_clients_and_domains_are_found(save, tmp_path):
     columns = {"writer_id": lambda row: f"f{row // 10}", "domain": lambda row: ["photo", "sketch"][row % 2]}
     name = save({"train": THREE * 10}, labels=("character",), **columns)
@@ -110,7 +114,8 @@ def test_writers_become_clients_and_domains_are_found(save, tmp_path):
     assert dataset.y.tolist() == (rows % 3).tolist()
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_wrong_splits_and_columns_are_named(save):
     name = save({"train": THREE * 3}, boxes=lambda row: [row])
     for wrong, message in [
@@ -127,7 +132,8 @@ def test_wrong_splits_and_columns_are_named(save):
             load(name, **wrong)
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_images_of_several_sizes_are_resized_for_an_encoder(save, tmp_path):
     pytest.importorskip("transformers")
     name = save({"train": THREE * 5}, image="picture", picture=lambda row: png(9 * row, side=6 + row))
@@ -140,7 +146,8 @@ def test_images_of_several_sizes_are_resized_for_an_encoder(save, tmp_path):
     assert (inner["size"], len(inner["revision"]), federation.dataset.input_shape) == ([12, 12], 64, (8,))
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_a_run_predicts_from_image_files(save, tmp_path):
     data = {"dataset": save({"train": THREE * 10}), "clients": 2, "partition": "iid", "standardise": True}
     result = fedgen.run(Experiment(data=data, training={"steps": 20}, **SMALL), tmp_path / "run")
@@ -206,7 +213,8 @@ print([len(registry.build("dataset", "lab/Insects", own).load(Path()).y) for own
 """
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 def test_what_the_library_has_cached_loads_offline_at_the_right_commit(save, tmp_path):
     old, new = (save({"train": THREE * rows, "test": THREE}, name=f"v{rows}") for rows in (2, 4))
     with serving({"lab/Insects": {"a" * 40: tmp_path / old, "b" * 40: tmp_path / new}}) as address:
@@ -216,7 +224,8 @@ def test_what_the_library_has_cached_loads_offline_at_the_right_commit(save, tmp
     assert ended.stdout.strip() == b"[12, 6]", ended.stderr.decode()
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 def test_a_run_keeps_its_commit_and_runs_no_code_of_the_data_set(save, tmp_path):
     old, new = (save({"train": THREE * rows, "test": THREE}, name=f"v{rows}") for rows in (2, 4))
     scripted = save_dataset(tmp_path / "scripted", {"train": THREE * 2})
@@ -244,7 +253,8 @@ def test_a_run_keeps_its_commit_and_runs_no_code_of_the_data_set(save, tmp_path)
     assert "no revision 'v9'" in found["tag"]
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 @pytest.mark.usefixtures("empty_pdfs")
 def test_a_study_finds_the_size_of_its_images_once(save, tmp_path, monkeypatch):
     pytest.importorskip("transformers")

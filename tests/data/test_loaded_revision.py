@@ -15,7 +15,7 @@ from fedgen.federation.model.hugging_face_objects import _image_format
 from fedgen.files.folders import MODEL_FILES
 from fedgen.server.pools.project.snapshot import snapshot_for
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 transformers = pytest.importorskip("transformers")
 
 NAME, OLD, NEW = "lab/reviews", "1" * 40, "2" * 40
@@ -97,6 +97,7 @@ def test_the_image_processor_is_that_of_the_loaded_revision(publish):
     assert [_image_format(load(revision=branch), (3, 8, 8)).mean[0] for branch in ("v1", "main")] == [0, 0.5]
 
 
+@pytest.mark.release
 def test_the_adapter_of_an_earlier_revision_is_exported(publish, tmp_path):
     peft = pytest.importorskip("peft")
     publish("v1", OLD)
@@ -118,6 +119,7 @@ def without_weights(folder):
     (folder / "model.safetensors").unlink()
 
 
+@pytest.mark.release(unless=["with_bin_weights-{'revision': 'main'}"])
 @pytest.mark.parametrize("dataset", [{}, {"revision": "main"}, {"tokenizer": NAME}], ids=str)
 @pytest.mark.parametrize("change_cache", [with_bin_weights, without_weights])
 def test_an_object_needs_only_the_small_files_of_the_cache(change_cache, dataset, publish, tmp_path):
@@ -131,6 +133,7 @@ def test_an_object_needs_only_the_small_files_of_the_cache(change_cache, dataset
     assert "tokenizer.json" in [file.path.name for file in sent]
 
 
+@pytest.mark.release
 def test_a_run_resumes_where_the_weights_beside_its_tokenizer_are_missing(publish, tmp_path):
     folder = publish("main", NEW)
     experiment = experiment_of(load(), tmp_path)

@@ -42,6 +42,7 @@ def visits(tiny: Callable[..., Experiment], tmp_path: Path) -> Callable[..., Exp
     return make
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("clients", "partition"), [(60, "natural"), (8, {"name": "natural", "by": "ward"})])
 def test_owners_are_those_of_the_file_with_every_seed(
     clients: int, partition: Any, visits: Callable[..., Experiment]
@@ -54,6 +55,7 @@ def test_owners_are_those_of_the_file_with_every_seed(
         assert held == len(federation.dataset.y)
 
 
+@pytest.mark.ci
 def test_a_larger_test_share_keeps_the_owners(visits: Callable[..., Experiment], tmp_path: Path) -> None:
     """By another column than that of the clients, too."""
     rows = [f"{'abcdefgh'[min(7, each // 25)]},{each * 7 % 50},{each % 3}" for each in range(176)]
@@ -63,11 +65,13 @@ def test_a_larger_test_share_keeps_the_owners(visits: Callable[..., Experiment],
         assert federation.owners == tuple("abcdefgh")
 
 
+@pytest.mark.ci
 def test_the_run_folder_names_the_owners(visits: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     folder = run_in(visits(0, 60, "natural")).folder
     assert json.loads((folder / "partition.json").read_text())["owners"] == [f"p{each:02}" for each in range(60)]
 
 
+@pytest.mark.ci
 def test_lists_count_the_rows_of_the_file(visits: Callable[..., Experiment], tmp_path: Path) -> None:
     """Whatever share of them is for testing: what a client holds are rows of its list."""
     lists = {f"site {first}": [float(each) for each in range(first, 90, 5)] for first in range(5)}
@@ -82,6 +86,7 @@ def test_lists_count_the_rows_of_the_file(visits: Callable[..., Experiment], tmp
             assert {*ages} <= {int(row) * 7 % 50 for row in own}
 
 
+@pytest.mark.ci
 def test_lists_of_all_training_samples_count_these(visits: Callable[..., Experiment], tmp_path: Path) -> None:
     training = len(Federation(visits(0, 60, "natural")).dataset.y)
     lists = [[*range(first, training, 5)] for first in range(5)]
@@ -91,6 +96,7 @@ def test_lists_of_all_training_samples_count_these(visits: Callable[..., Experim
         assert {*shard.tolist()} <= {*own}
 
 
+@pytest.mark.ci
 def test_classes_keep_a_sample_to_train_on(visits: Callable[..., Experiment], tmp_path: Path) -> None:
     """One sample in a hundred is of the third class."""
     write(
@@ -128,7 +134,7 @@ def test_samples_in_both_splits_are_reported(tiny: Callable[..., Experiment], tm
     assert [note for note in run_notes if "no test sample is of class '2' (of 3)" in note]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
 def test_duplicates_are_found_in_large_sets(dtype: torch.dtype) -> None:
     """Of rows that differ in one number of 30, too."""
@@ -153,6 +159,7 @@ class Visits(torch.utils.data.Dataset):
         return {"x": torch.tensor([index % 2, index / 600]), "label": index % 2, "client": f"ward{index % 3}"}
 
 
+@pytest.mark.ci
 def test_a_torch_data_set_with_the_key_client_is_split_like_its_list() -> None:
     lazy, listed = (
         Federation(Experiment(data={"train": each})) for each in (Visits(), [*map(Visits().__getitem__, range(600))])
@@ -162,6 +169,7 @@ def test_a_torch_data_set_with_the_key_client_is_split_like_its_list() -> None:
     assert Experiment(data={"train": Visits(), "clients": 1}).data.clients == 1
 
 
+@pytest.mark.ci
 def test_a_stored_run_keeps_its_pooled_owners(tmp_path: Path) -> None:
     tables = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "training": {"steps": 1}}
     script = Experiment(data={"train": Visits()}, federation={"rounds": 1}, **tables)

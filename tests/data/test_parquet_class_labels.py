@@ -162,6 +162,7 @@ def test_a_participant_may_number_the_classes_differently(tmp_path, name, has_sc
     assert site.y.tolist() == [0, 1, 2] * 20
 
 
+@pytest.mark.ci
 @each_dataset
 @pytest.mark.parametrize("is_exported", [False, True])
 def test_predictions_stand_beside_the_names_of_the_true_classes(tmp_path, name, is_exported):

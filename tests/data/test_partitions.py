@@ -32,7 +32,6 @@ def draws(seed: int) -> np.random.Generator:
     return np.random.default_rng(seed)
 
 
-@pytest.mark.quick
 @given(st.integers(1, 4), st.integers(1, 12), SEEDS)
 @settings(max_examples=100)
 def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, seed: int) -> None:
@@ -45,7 +44,6 @@ def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, 
         assert max(len(set(labels[shard])) for shard in shards) <= 2 * per_client
 
 
-@pytest.mark.quick
 @given(st.floats(0.1, 3), st.integers(2, 20), SEEDS)
 @settings(max_examples=100)
 def test_sizes_follow_a_power_law(alpha: float, clients: int, seed: int) -> None:
@@ -55,6 +53,7 @@ def test_sizes_follow_a_power_law(alpha: float, clients: int, seed: int) -> None
     assert np.abs(np.sort([len(shard) for shard in shards]) - expected).max() <= 1 + (expected < 1).sum()
 
 
+@pytest.mark.ci
 @given(st.sampled_from([0.01, 0.5, 100.0]), st.integers(1, 12), st.integers(1, 8), SEEDS)
 @settings(max_examples=100)
 def test_dirichlet_sizes_have_a_minimum(alpha: float, clients: int, minimum: int, seed: int) -> None:
@@ -65,6 +64,7 @@ def test_dirichlet_sizes_have_a_minimum(alpha: float, clients: int, minimum: int
         assert max(sizes) < 2.5 * 100 / clients + 2
 
 
+@pytest.mark.ci
 @given(st.sampled_from([1e-6, 0.1, 1.0, 1e6]), st.integers(1, 30), SEEDS)
 @settings(max_examples=100)
 def test_clients_with_classes_of_their_own_have_equal_sizes(alpha: float, clients: int, seed: int) -> None:
@@ -88,7 +88,6 @@ def test_clients_are_more_alike_with_more_concentration() -> None:
     assert largest[-1] < 0.25
 
 
-@pytest.mark.quick
 @given(st.data())
 @settings(max_examples=100)
 def test_index_lists_are_the_shards_without_the_held_out_samples(tmp_path_factory: Any, data: st.DataObject) -> None:
@@ -133,6 +132,7 @@ def test_any_column_may_name_the_owners() -> None:
         Natural(by="ward").split(np.zeros(3), 3, draws(0), columns=columns)
 
 
+@pytest.mark.ci
 @given(st.floats(0.01, 4), SEEDS)
 def test_noise_grows_from_client_to_client(federation: Federation, variance: float, seed: int) -> None:
     """Some 6,900 numbers a client: their variance is within 8 % of its law, five standard deviations."""
@@ -146,6 +146,7 @@ def test_noise_grows_from_client_to_client(federation: Federation, variance: flo
     assert torch.equal(changed.x[federation.validation_indices], dataset.x[federation.validation_indices])
 
 
+@pytest.mark.ci
 @given(st.integers(0, 5), st.integers(1, 6), st.integers(1, 6))
 @settings(max_examples=100)
 def test_rotations_by_right_angles_are_exact(quarters: int, height: int, width: int) -> None:
@@ -163,6 +164,7 @@ def test_other_rotations_interpolate() -> None:
     torch.testing.assert_close(rotate(x, 45)[0, 0], expected)
 
 
+@pytest.mark.ci
 def test_clients_see_rotated_images_and_the_report_says_so(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], federation: Federation
 ) -> None:

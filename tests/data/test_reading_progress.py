@@ -12,6 +12,7 @@ from fedgen.server.screen.run_view import LiveView, PlainView
 from fedgen.server.screen.view_base import Paced
 
 
+@pytest.mark.ci
 def test_reading_a_long_table_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedgen.files.delimited.EVERY", 100)
     write(

@@ -59,7 +59,8 @@ def records(folder):
     return dataset, [[2], [], [0, 3]]
 
 
-@pytest.mark.parametrize("write", [leaf, table, pytest.param(texts, marks=pytest.mark.extra), records])
+@pytest.mark.ci
+@pytest.mark.parametrize("write", [leaf, table, pytest.param(texts, marks=pytest.mark.ci), records])
 def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(write, tmp_path):
     dataset, expected = write(tmp_path)
     pooled = fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "dirichlet"})

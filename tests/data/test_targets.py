@@ -83,6 +83,8 @@ def made(registered: Callable[..., Any], tiny: Callable[..., Experiment]) -> Cal
     return make
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("engine", ["auto", "vmap", "sequential", "reference"])
 @pytest.mark.parametrize("kind", FITTING)
 def test_every_kind_of_target_is_learned(
@@ -96,6 +98,7 @@ def test_every_kind_of_target_is_learned(
     assert result.history["loss"][-1] < result.history["loss"][0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "loss", [name for name, part in registry.members("loss").items() if "numbers" in part.target_types]
 )
@@ -196,6 +199,7 @@ def test_partition_errors_are_reported_together_with_target_errors(made: Callabl
         Federation(made("numbers", data={"clients": 90}, model={"metrics": ["f1"]}))
 
 
+@pytest.mark.ci
 def test_quantiles_refuse_classes_and_iid_takes_all(made: Callable[..., Experiment]) -> None:
     with pytest.raises(SettingError, match=r"'quantiles'.*numbers.*classes.*dirichlet"):
         Federation(made("classes", data={"partition": "quantiles"}))
@@ -244,6 +248,7 @@ def test_bins_of_a_regression_have_distinct_names(low: float, high: float, first
     assert names[0] == first_name
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("clients", "kind"), [(4, "numbers"), (4, "labels"), (4, "tokens"), (40, "numbers")])
 def test_the_report_shows_targets_that_are_no_classes(
     kind: TargetKind, clients: int, made: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -262,6 +267,7 @@ def test_the_report_shows_targets_that_are_no_classes(
     assert (folder / "figures" / "partition.svg").exists()
 
 
+@pytest.mark.ci
 def test_classes_without_samples_are_noted(made: Callable[..., Experiment], registered: Callable[..., Any]) -> None:
     held = dataset("classes", classes=("a", "b", "c", "d"))
 
@@ -322,6 +328,7 @@ class NextToken(nn.Module):
         return self.last(self.table(x))  # type: ignore[no-any-return]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [{"federation": {"cohort": 4}}, {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}],
@@ -348,7 +355,7 @@ def test_a_next_token_model_learns_what_comes_next(
     assert run_in(experiment).metrics["token_accuracy"] > 0.95
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_regression_example_learns(tmp_path: Path) -> None:
     done = forked.script(ROOT / "examples/regression.py", tmp_path)
     assert done.returncode == 0, done.stderr

@@ -52,6 +52,7 @@ def test_attacks_give_the_same_images_with_and_without_standardisation(
         torch.testing.assert_close(made[1].dataset.scaling.restored(triggers[1][0]), triggers[0][0], atol=1e-5, rtol=0)
 
 
+@pytest.mark.ci
 def test_images_are_rotated_before_they_are_scaled(tiny: Callable[..., Experiment]) -> None:
     data = {"clients": 12, "partition": "iid", "feature_skew": "rotation"}
     plain, scaled = (Federation(tiny(data=data | {"standardise": each})) for each in (False, True))

@@ -96,7 +96,7 @@ def test_older_readings_keep_their_division_of_images(tmp_path):
     assert load(tmp_path, "encoded", **encoded).domains == ()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_does_not_mix_two_readings(tiny, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.server.study.study.Study.write", lambda study: None)  # plots take seconds
     photos(tmp_path, "{split}/{label}", train=20, val=5)
@@ -154,6 +154,7 @@ def test_unused_columns_of_texts_are_named(file, content, unused, tmp_path):
     assert note.endswith(f": {unused}")
 
 
+@pytest.mark.ci
 @given(
     st.lists(st.text('a\\", N', min_size=1).map(lambda text: f"b{text}"), min_size=1, max_size=4),
     st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
@@ -181,6 +182,7 @@ def test_a_backslash_is_dropped_only_where_it_escapes(lines, texts, tmp_path):
     assert read_columns(path, ["text", "label"], reading=3)[0] == texts
 
 
+@pytest.mark.ci
 def test_tables_keep_backslashes_from_reading_4_on(tiny, run_in, tmp_path):
     rows = [f'"{name}",{number},{"ab"[number % 2]}' for number, name in enumerate([r'a\""b', r"c\d"] * 20)]
     (path := tmp_path / "a.csv").write_text("\n".join(["kind,size,label", *rows]))
@@ -192,6 +194,7 @@ def test_tables_keep_backslashes_from_reading_4_on(tiny, run_in, tmp_path):
         assert not result.predict(path).remarks
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("more", ["", " 0.5", " {'weight': 2}"])
 def test_unused_weights_of_edges_are_named(more, tiny, run_in, tmp_path):
     (path := tmp_path / "graph.txt").write_text(f"0 1{more}\n1 2 # a comment\n2 0\n")

@@ -16,12 +16,12 @@ import yaml
 from apart import Apart
 from networks import NODES, address, wait_for
 from paths import ROOT
-from programs import needs
+from programs import find_programs
 
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.container]
+pytestmark = [pytest.mark.release, pytest.mark.needs("container")]
 
 QUICKSTART = ROOT / "examples/quickstart.toml"
 LIMITS = ["--ulimit=nofile=4096:4096", "--ulimit=nproc=2000:2000"]
@@ -137,7 +137,7 @@ def test_two_containers_are_a_cluster(podman: Podman, nodes: None, tmp_path: Pat
 
 def test_a_participant_is_a_container(podman: Podman, nodes: None, tmp_path: Path) -> None:
     """As deploy/sites/compose.yaml starts it, with the commands of deploy/sites/README.md."""
-    (nginx,) = needs("nginx")
+    (nginx,) = find_programs("nginx")
     study = Apart(tmp_path, ["basel", "bern"], rounds=3)
     folder, data = tmp_path / "basel", tmp_path / "visits"
     data.mkdir()

@@ -19,7 +19,7 @@ from jsonschema import ValidationError
 from networks import wait_for
 from paths import ROOT
 from ports import free_port
-from programs import needs
+from programs import find_programs
 
 from fedgen import Experiment, Observer, RoundRecord, run
 from fedgen.machine import linux
@@ -43,7 +43,7 @@ def test_the_dashboard_json_matches_its_generator() -> None:
 
 def test_the_dashboard_has_the_types_of_grafana(tmp_path: Path) -> None:
     """npm install --global typescript @grafana/schema"""
-    tsc, npm = needs("tsc", "npm")
+    tsc, npm = find_programs("tsc", "npm")
     packages = Path(
         subprocess.run([npm, "root", "--global"], capture_output=True, text=True, check=True).stdout.strip()
     )
@@ -63,9 +63,10 @@ def test_the_dashboard_has_the_types_of_grafana(tmp_path: Path) -> None:
     assert not accepted(written.replace('"editable": true', '"editable": "a mistake that must be found"'))
 
 
-@pytest.mark.prometheus
+@pytest.mark.ci
+@pytest.mark.needs("prometheus")
 def test_prometheus_config_and_rules_pass_promtool() -> None:
-    needs("promtool")
+    find_programs("promtool")
     for words in (["check", "config", "prometheus.yml"], ["test", "rules", "rules_test.yml"]):
         done = subprocess.run(
             ["promtool", *words], cwd=DEPLOY / "prometheus", capture_output=True, text=True, check=False
@@ -80,10 +81,10 @@ class Slowly(Observer):
         time.sleep(1)
 
 
-@pytest.mark.slow
-@pytest.mark.prometheus
+@pytest.mark.ci
+@pytest.mark.needs("prometheus")
 def test_every_query_of_the_dashboard_has_data(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
-    needs("prometheus")
+    find_programs("prometheus")
     picture = module(DEPLOY / "grafana/picture.py")
     port = free_port()
     experiment = tiny(federation={"rounds": 15, "cohort": 4}, tracking={"report": False, "prometheus": {"port": port}})
@@ -99,12 +100,13 @@ def test_every_query_of_the_dashboard_has_data(tiny: Callable[..., Experiment], 
     assert "Client updates a second" in svg
 
 
-@pytest.mark.prometheus
+@pytest.mark.ci
+@pytest.mark.needs("prometheus")
 def test_a_gateway_shows_when_a_run_has_pushed_and_deletes_it_on_request(
     tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
     """What the alerts and the document rely on."""
-    (program,) = needs("prometheus-pushgateway")
+    (program,) = find_programs("prometheus-pushgateway")
     address = f"127.0.0.1:{free_port()}"
     log = (tmp_path / "gateway.log").open("wb")
     gateway = subprocess.Popen([program, f"--web.listen-address={address}"], stdout=log, stderr=log)
@@ -173,6 +175,7 @@ def test_the_launcher_raises_memlock_on_own_machines(role: str) -> None:
     assert soft == hard
 
 
+@pytest.mark.ci
 def test_the_dockerfile_has_no_faults() -> None:
     hadolint = Path(sys.executable).with_name("hadolint")
     subprocess.run([str(hadolint), str(DEPLOY / "docker/Dockerfile")], check=True)
@@ -185,8 +188,9 @@ def test_the_store_of_ray_fits_into_the_containers() -> None:
         assert int(store) <= 0.95 * int(services[name]["shm_size"].removesuffix("gb")) * 2**30
 
 
+@pytest.mark.ci
 def test_compose_gives_the_gpus_to_one_worker_and_none_to_the_head() -> None:
-    compose = ["docker-compose"] if shutil.which("docker-compose") else [*needs("docker"), "compose"]
+    compose = ["docker-compose"] if shutil.which("docker-compose") else [*find_programs("docker"), "compose"]
     if subprocess.run([*compose, "version"], capture_output=True).returncode:
         pytest.skip("docker compose is not installed")
     files = [word for name in ("compose.yaml", "compose.gpu.yaml") for word in ("-f", str(DEPLOY / "docker" / name))]
@@ -224,7 +228,7 @@ def slurm_job(
 TWO_NODES = {"SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_ID": "41007"}
 
 
-@pytest.mark.parametrize("health", ["exit 1", pytest.param("exit 0", marks=pytest.mark.extra)])
+@pytest.mark.parametrize("health", ["exit 1", pytest.param("exit 0", marks=pytest.mark.ci)])
 def test_a_slurm_job_ends_with_its_head_and_keeps_the_logs(health: str, tmp_path: Path) -> None:
     head = 'logs=${!#}; logs=${logs#*=}/session_1/logs; mkdir -p "$logs"; echo cause > "$logs/raylet.out"; exit 1'
     python = f'case "$*" in *secrets*) ;; *--head*) {head};; *) exec sleep 100;; esac'
@@ -254,6 +258,7 @@ def test_a_slurm_job_runs_a_study_or_its_share(tmp_path: Path, given: dict[str, 
     assert (job.returncode, arguments_file.read_text()) == (0, f"sweep {study} {said}\n")
 
 
+@pytest.mark.ci
 def test_a_task_that_is_submitted_again_keeps_its_share(tmp_path: Path) -> None:
     (tmp_path / "study.toml").write_text("[sweep]\nseeds = 9\n")
 
@@ -308,7 +313,7 @@ def test_a_task_on_one_node_requeues_only_itself_and_keeps_the_users_token(tmp_p
     assert (tmp_path / "token").exists()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "memory",
     [
@@ -340,6 +345,7 @@ def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(memory: dict
     assert (tmp_path / "command").read_text().endswith("--set training.device=cuda --address 127.0.0.1:22014\n")
 
 
+@pytest.mark.ci
 def test_a_slurm_job_removes_its_token_before_it_waits_for_ray(tmp_path: Path) -> None:
     """Slurm kills a job that takes long to end. Ray would wait for its tasks, of which there are none."""
     slow = f"env > {tmp_path}/given; trap : TERM; until [ -e {tmp_path}/over ]; do sleep 0.1; done"

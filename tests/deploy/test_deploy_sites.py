@@ -15,7 +15,7 @@ import yaml
 from apart import SITES, STUDY, Apart, changed, proxy_file
 from heads import free_port, wait_for_port
 from networks import address, connect, inside
-from programs import needs
+from programs import find_programs
 from sites import NAMES
 from sockets import listening
 
@@ -55,10 +55,11 @@ def test_participants_are_started_by_commands_that_exist() -> None:
     assert [volume.rpartition("}:")[2] for volume in site["volumes"]] == ["/site", "/data:ro"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SERVICES)
 def test_systemd_accepts_the_service_files(name: str, tmp_path: Path) -> None:
     """It warns of what it would ignore, and needs programs that exist."""
-    (verify,) = needs("systemd-analyze")
+    (verify,) = find_programs("systemd-analyze")
     text = changed(name, {command(name)[0]: sys.executable})
 
     def verify_output(text: str) -> str:
@@ -71,7 +72,7 @@ def test_systemd_accepts_the_service_files(name: str, tmp_path: Path) -> None:
 
 
 def test_nginx_accepts_the_proxy_configuration(tmp_path: Path) -> None:
-    (nginx,) = needs("nginx")
+    (nginx,) = find_programs("nginx")
     begin_study(tmp_path / "study", [])
     file = proxy_file(tmp_path, tmp_path / "study", 8000, f"127.0.0.1:{free_port()}")
 
@@ -94,7 +95,7 @@ def status(study: Study, port: int, path: str) -> int:
 @pytest.fixture(scope="module")
 def proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Study, int]]:
     """A SuperLink, and the port of the proxy before it."""
-    (nginx,) = needs("nginx")
+    (nginx,) = find_programs("nginx")
     home = tmp_path_factory.mktemp("proxied")
     asked = Experiment(
         data={"clients": 2, "validation": 0.0},
@@ -114,8 +115,8 @@ def proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Study, i
         study.close()
 
 
-@pytest.mark.slow
-@pytest.mark.participants
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_the_proxy_exposes_only_the_fleet_api_which_requires_a_key(proxied: tuple[Study, int]) -> None:
     study, port = proxied
     closed = (
@@ -129,9 +130,8 @@ def test_the_proxy_exposes_only_the_fleet_api_which_requires_a_key(proxied: tupl
     assert listening([study.processes["proxy"].pid]) == {("127.0.0.1", port)}
 
 
-@pytest.mark.exhaustive
-@pytest.mark.slow
-@pytest.mark.participants
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_sites_train_through_the_proxy(proxied: tuple[Study, int]) -> None:
     study, port = proxied
     for name in study.names:
@@ -145,7 +145,7 @@ def test_sites_train_through_the_proxy(proxied: tuple[Study, int]) -> None:
 @pytest.fixture
 def apart(nodes: None, tmp_path: Path) -> Iterator[Apart]:
     """The SuperLink and its proxy on node 1, two participants on nodes 2 and 3."""
-    (nginx,) = needs("nginx")
+    (nginx,) = find_programs("nginx")
     study = Apart(tmp_path, NAMES[:2], rounds=300)  # about a minute, as a site retries at growing intervals
     try:
         study.link()
@@ -163,9 +163,8 @@ def reaches(node: int, port: int) -> bool:
     return subprocess.run(inside(node, sys.executable, "-c", asked), capture_output=True, check=False).returncode == 0
 
 
-@pytest.mark.slow
-@pytest.mark.participants
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_participants_on_other_machines_whose_network_fails(apart: Apart) -> None:
     apart.run("played")
     wait(lambda: apart.rounds("played") >= 10, "no rounds")

@@ -28,7 +28,7 @@ def strict(file: Path) -> int:
     ).returncode
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_resources_match_the_kubernetes_schemas(tmp_path: Path) -> None:
     files = ("base/monitor", "base/network", "storage/namespace", "storage/storage", "files/pod")
     assert [name for name in files if strict(DEPLOY / f"kubernetes/{name}.yaml")] == []
@@ -42,12 +42,12 @@ def kuberay() -> dict[str, Draft7Validator]:
     """{kind: what checks a resource of it} of KubeRay."""
     folder = os.environ.get("FEDGEN_KUBERAY_DIR")
     if not folder:
-        pytest.skip("FEDGEN_KUBERAY_DIR is not set; `make extratest KUBERAY=DIR` runs this test")
+        pytest.skip("FEDGEN_KUBERAY_DIR is not set; `make test TIER=ci KUBERAY=DIR` runs this test")
     names = {"RayJob": "ray.io_rayjobs.yaml", "RayCluster": "ray.io_rayclusters.yaml"}
     return {kind: validator_of(Path(folder) / name) for kind, name in names.items()}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_job_matches_the_kuberay_schema(kuberay: dict[str, Draft7Validator]) -> None:
     job = yaml.safe_load((DEPLOY / "kubernetes/base/job.yaml").read_text())
     kuberay["RayJob"].validate(job)
@@ -64,7 +64,7 @@ def rendered(overlay: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu", "interactive"])
 def test_overlays_render_to_valid_resources(overlay: str, kuberay: dict[str, Draft7Validator]) -> None:
     text = rendered(overlay)
@@ -86,6 +86,7 @@ def within(value: object, key: str) -> Iterator[dict[str, Any]]:
         yield from within(inner, key)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu", "interactive", "files"])
 def test_all_resources_are_in_the_namespace_and_containers_are_unprivileged(overlay: str) -> None:
     """KubeRay adds the container of the autoscaler, with the rights of its options."""
@@ -104,7 +105,7 @@ def of_kind(kind: str, overlay: str) -> list[dict[str, Any]]:
     return [each for each in yaml.safe_load_all(rendered(overlay)) if each["kind"] == kind]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_all_overlays_ask_for_the_same_volumes() -> None:
     """Kubernetes refuses to shrink a claim, and often to grow it."""
     first, *others = (of_kind("PersistentVolumeClaim", overlay) for overlay in OVERLAYS)
@@ -112,7 +113,7 @@ def test_all_overlays_ask_for_the_same_volumes() -> None:
     assert all(claims == first for claims in others)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu"])
 def test_a_job_has_an_immutable_experiment_and_an_optional_token(overlay: str) -> None:
     """Otherwise `kubectl apply` would replace the experiment that the next retry of a running job reads."""
@@ -124,7 +125,7 @@ def test_a_job_has_an_immutable_experiment_and_an_optional_token(overlay: str) -
         assert (variable["name"], variable["valueFrom"]["secretKeyRef"]["optional"]) == ("HF_TOKEN", True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_readme_waits_for_what_it_applies_and_names_resources_that_exist() -> None:
     commands = re.findall(r"kubectl (\w+) ([^`\n]*)", (DEPLOY / "kubernetes/README.md").read_text())
     existing, awaited = set[str](), set[str]()
@@ -176,6 +177,7 @@ def test_the_store_of_ray_fits_into_shared_memory() -> None:
         assert store <= 0.95 * bytes_of(shared), group.get("groupName", "head")
 
 
+@pytest.mark.ci
 def test_gpu_workers_have_a_head_without_a_gpu_and_room_for_7b() -> None:
     """Each store holds two float32 copies of the model, and the memory beside it one for each GPU and one more."""
     (job,) = [each for each in yaml.safe_load_all(rendered("multi-gpu")) if each["kind"] == "RayJob"]
@@ -204,7 +206,7 @@ def test_the_experiment_asks_for_more_machines_than_the_cluster_begins_with() ->
     assert experiment.runtime.workers <= experiment.data.clients // int(experiment.training.block)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["kuberay-operator", "kuberay"], ids=["Helm", "kustomize"])
 def test_the_network_policy_admits_the_kuberay_operator_under_each_name(name: str) -> None:
     labels = {"app.kubernetes.io/name": name, "app.kubernetes.io/component": "kuberay-operator"}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from paths import ROOT
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 EXPERIMENT = """
 data = { dataset = { name = "table", path = "rows.csv" }, clients = 2, partition = "iid" }
@@ -49,6 +49,7 @@ def start_pod(folder, second, files):
     return subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sweep", ["", "sweep = { seeds = 1 }"], ids=["run", "study"])
 def test_a_job_with_its_own_files_resumes_in_a_new_pod(tmp_path, sweep):
     files = {"experiment.toml": EXPERIMENT + sweep, "mine.py": MODULE, "rows.csv": ROWS, "width.txt": "2"}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from apart import SITES
-from programs import needs
+from programs import find_programs
 from site_tables import write_table
 
 from benchmarks.helpers.harness import ROOT
@@ -45,10 +45,10 @@ def script() -> str:
     return "".join(["cd /opt/source\n", install.splitlines(keepends=True)[-1], server, home, copy, *sites, PLAYS])
 
 
-@pytest.mark.slow
-@pytest.mark.container
+@pytest.mark.release
+@pytest.mark.needs("container")
 def test_the_services_complete_a_run_and_restart_when_they_are_killed(tmp_path: Path) -> None:
-    bootstrap, boot = needs("mmdebstrap", "systemd-nspawn")
+    bootstrap, boot = find_programs("mmdebstrap", "systemd-nspawn")
     if os.geteuid() != 0:
         pytest.skip("it needs root")
     root = tmp_path / "root"

@@ -16,7 +16,7 @@ from paths import ROOT
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.slurm]
+pytestmark = [pytest.mark.release, pytest.mark.needs("slurm")]
 
 CONFIGURATION = """\
 ClusterName=t

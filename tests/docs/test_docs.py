@@ -1,6 +1,6 @@
-"""What the documents say is true: code blocks run, experiments parse, commands exist, links lead somewhere.
+"""What the documents say is true: experiments parse, commands exist, and links lead somewhere.
 
-`make reference` writes the tables of docs/reference/ anew.
+tests/journeys runs their programs. `make reference` writes the tables of docs/reference/ anew.
 """
 
 import json
@@ -12,14 +12,12 @@ from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import fields
 from functools import cache, partial
 from io import StringIO
-from itertools import pairwise
 from pathlib import Path
 from typing import get_args
 
-import forked
 import pytest
 from bibliography import source_lists
-from documents import FENCED, commands, fences, shape_of, spans
+from documents import DOCUMENTS, FENCED, commands, fences, names, shape_of, spans
 from paths import ROOT
 from references import names_of_parts, starter, starter_for
 
@@ -40,20 +38,9 @@ from fedgen.settings import combinations
 from fedgen.settings.parsing import parse_experiment, parse_toml, parse_values
 from fedgen.settings.stored_parts import read_parts
 
-DOCUMENTS = sorted(
-    path
-    for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples", "tests")
-    for path in ROOT.glob(f"{folder}/*.md")
-)
 GUIDES = [ROOT / "docs/start.md", *sorted(ROOT.glob("docs/howto/*.md"))]
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
-API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
 
-TUTORIAL = ROOT / "docs/start.md"
-"""A slow test runs its sweep, and compares the output."""
-
-README = ROOT / "README.md"
-"""A test of its own runs its blocks, and compares their output."""
 
 LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
 FOLDERS = ("benchmarks", "clients", "deploy", "docs", "examples", "fedgen", "server", "tests")
@@ -68,13 +55,6 @@ def fence_problems(text: str) -> list[str]:
         f"line {each.line}: a block in {each.language!r}" for each in fences(text) if each.language not in LANGUAGES
     ]
     return unknown + (["a block is not closed"] if len(re.findall("^```", text, re.MULTILINE)) % 2 else [])
-
-
-def execute(name: str, text: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    """All Python blocks of a document in one process and one namespace, warnings as errors."""
-    blocks = ["\n" * fence.line + fence.text for fence in fences(text, "python")]
-    code = [f"exec(compile({block!r}, {name!r}, 'exec', dont_inherit=True))" for block in blocks]
-    return forked.python("\n".join(code), folder)
 
 
 def experiment_problems(text: str) -> list[str]:
@@ -303,44 +283,17 @@ def stored() -> dict[Path, str]:
     }
 
 
+@pytest.mark.ci
 def test_stored_texts_are_current() -> None:
     for path, text in stored().items():
         assert path.read_text("utf-8") == text, "make reference writes it"
-
-
-def names(paths: list[Path]) -> list[str]:
-    return [path.relative_to(ROOT).as_posix() for path in paths]
-
-
-WITH_HUB_MODELS = ("docs/howto/pretrained.md", "docs/howto/spsa.md")
-WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and fences(path.read_text(), "python")]
-
-
-@pytest.mark.extra
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.transformers) if name in WITH_HUB_MODELS else name
-        for name in names(WITH_PYTHON)
-    ],
-)
-def test_python_blocks_run(name: str, tmp_path: Path) -> None:
-    """The output that follows a block has the form of what the blocks print."""
-    text = (ROOT / name).read_text()
-    done = execute(name, text, tmp_path)
-    assert done.returncode == 0, done.stderr
-    printed = [" ".join(line.split()) for line in (done.stdout + done.stderr).splitlines()]
-    for block, output in pairwise(fences(text)):
-        if (block.language, output.language) == ("python", "text"):
-            for line in filter(None, (" ".join(line.split()) for line in output.text.splitlines())):
-                assert any(re.fullmatch(shape_of(line), real) for real in printed), line
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
 def test_code_blocks_commands_and_links_of_a_document_are_valid(
     document: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.syspath_prepend(MODULE_EXAMPLE.parent)  # as if the experiments were files there
+    monkeypatch.syspath_prepend(ROOT / "examples")  # as if the experiments were files there
     text = document.read_text()
     problems = [
         *fence_problems(text),
@@ -370,6 +323,7 @@ def test_every_document_is_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
+@pytest.mark.ci
 def test_the_configuration_pages_have_every_section_and_kind() -> None:
     listed = [heading for section, kinds in CONFIGURATION_PAGES.items() for heading in (f"[{section}]", *kinds)]
     assert sorted(listed) == sorted(configuration_tables())
@@ -419,37 +373,11 @@ def test_json_object_has_the_fields_of_a_result() -> None:
     assert set(json.loads(fence.text)) == {field.name for field in fields(Result)} - apart | {"run"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("example", EXAMPLES, ids=names(EXAMPLES))
 def test_example_experiment_is_valid(example: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(example.parent)
     check_experiment(example.read_text(), example.name)
-
-
-def printed(example: Path, folder: Path) -> str:
-    """What an example prints, warnings as errors."""
-    done = forked.script(example, folder)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-@pytest.mark.extra
-def test_python_example_learns(tmp_path: Path) -> None:
-    output = printed(API_EXAMPLE, tmp_path)
-    accuracy = re.search(r"accuracy (0\.\d+)", output)
-    assert accuracy, output
-    assert float(accuracy[1]) > 0.8
-
-
-@pytest.mark.extra
-def test_custom_module_example_learns(tmp_path: Path) -> None:
-    """Its metric is measured each round, and it learns."""
-    histories = {
-        name: list(map(float, values))
-        for name, *values in map(str.split, printed(MODULE_EXAMPLE, tmp_path).splitlines())
-    }
-    assert {len(values) for values in histories.values()} == {10}
-    assert histories["own_module:top_two"][-1] > 0.8
-    assert histories["train_loss"][-1] < histories["train_loss"][0]
 
 
 @pytest.mark.parametrize("page", ["fedsyn", "embeddings", "spsa", "flag", "robustness", "gossip"])
@@ -459,100 +387,12 @@ def test_the_page_of_a_method_begins_with_a_short_program(page: str) -> None:
     assert first.text.count("\n") <= 30
 
 
-@pytest.mark.slow
-def test_all_five_methods_learn_with_custom_modules(tmp_path: Path) -> None:
-    example = ROOT / "examples/own_five_methods.py"
-    assert example.read_text().count("\n") <= 80
-    accuracies = re.findall(r"completed, accuracy (\d+)", printed(example, tmp_path))
-    assert len(accuracies) == 4
-    assert min(map(int, accuracies)) > 60
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_flag_defends_distributed_data_parallel(tmp_path: Path) -> None:
-    example = ROOT / "examples/flag_ddp.py"
-    assert example.read_text().count("\n") <= 40 + 5  # five lines let GradScaler see an overflow
-    done = subprocess.run([sys.executable, example], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert int(re.findall(r"accuracy (\d+)", done.stdout)[0]) > 80
-
-
-@pytest.mark.slow
-def test_custom_gan_example_samples_the_requested_labels(tmp_path: Path) -> None:
-    output = printed(ROOT / "examples/own_gan.py", tmp_path).splitlines()[-1]
-    assert output == f"completed (20, 1, 8, 8) {[*range(10)] * 2}"
-
-
 def test_readme_counts_the_registered_components() -> None:
     """The attack "none" and the topology "file" are named apart."""
     counts = {"aggregation rules": ("rule", 0), "attacks": ("attack", 1), "topologies": ("topology", 1)}
     for words, (kind, apart) in counts.items():
         (count,) = re.findall(rf"(\d+) {words}", (ROOT / "README.md").read_text())
         assert int(count) == len(registry.members(kind)) - apart, kind
-
-
-def sample(command: str) -> list[str]:
-    """What docs/start.md shows of a command's output."""
-    blocks = fences((ROOT / "docs/start.md").read_text(), "console")
-    (fence,) = [each for each in blocks if f"$ {command}\n" in each.text]
-    return [line for line in fence.text.splitlines()[1:] if line not in ("...", "")]
-
-
-@pytest.fixture(scope="module")
-def quickstart(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """What the quickstart prints."""
-    command = ["run", str(ROOT / "examples/quickstart.toml")]
-    done = forked.python(f"sys.exit(fedgen.server.cli.main({command}))", tmp_path_factory.mktemp("quickstart"))
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
-
-
-def test_the_start_page_shows_what_make_run_prints(quickstart: list[str]) -> None:
-    """Every line has the form of one that is printed; the last ones have their numbers too, to a per cent."""
-    shown, first = sample("make run"), "fedgen run examples/quickstart.toml"
-    assert shown[0] == f".venv/bin/{first}" in (ROOT / "Makefile").read_text().replace("$(BIN)", ".venv/bin")
-    assert re.fullmatch(shape_of(shown[1]), quickstart[0]), quickstart[0]
-    for line in shown[2:]:
-        assert any(re.fullmatch(shape_of(line), printed) for printed in quickstart), f"nothing printed is like: {line}"
-    for line, printed in zip(shown[-2:], quickstart[-2:], strict=True):
-        documented_accuracy, real = (float(re.search(r"accuracy (\d+\.\d+) %", each)[1]) for each in (line, printed))  # type: ignore[index]
-        assert abs(documented_accuracy - real) < 1, printed
-
-
-@pytest.mark.extra
-def test_readme_shows_what_its_code_prints(tmp_path: Path) -> None:
-    """Every line has the form of the printed one, and its numbers to two points beyond their standard deviation.
-
-    Each block runs in a new process, unless it says that it continues the one before it.
-    """
-    text, output = README.read_text(), ""
-    for section in re.split(r"(?=^```python\n(?!# Continues))", text, flags=re.MULTILINE)[1:]:
-        done = execute(README.name, section, tmp_path)
-        assert done.returncode == 0, done.stderr
-        output += done.stdout
-        assert not re.findall(r"(?m)^warning: .*", done.stderr)
-    shown = "".join(fence.text for fence in fences(text, "text"))
-    for line, real in zip(shown.splitlines(), output.rstrip().splitlines(), strict=True):
-        assert re.fullmatch(shape_of(" ".join(line.split())), " ".join(real.split())), real
-        expected, found = ([float(number) for number in re.findall(r"\d+\.\d+", each)] for each in (line, real))
-        deviation = expected[1] if "±" in line else 0
-        assert line == "..." or found == pytest.approx(expected, abs=2 + deviation), real
-    assert (tmp_path / "runs/attack/paper.tex").exists()
-    assert list((tmp_path / "runs/attack/figures").glob("*.pdf"))
-
-
-@pytest.mark.slow
-def test_tutorial_can_be_followed(tmp_path: Path) -> None:
-    """Every shown line has the form of the printed one, and its first accuracy to two points."""
-    text = TUTORIAL.read_text()
-    done = execute(TUTORIAL.name, text, tmp_path)
-    assert done.returncode == 0, done.stderr
-    shown = "".join(fence.text for fence in fences(text, "text")).splitlines()
-    for line, real in zip(shown, done.stdout.splitlines()[: len(shown)], strict=True):
-        assert re.fullmatch(shape_of(line), real), real
-        documented, found = (re.search(r"(\d+\.\d+)(?: ±|%)", each) for each in (line, real))
-        assert documented is None or (found and abs(float(documented[1]) - float(found[1])) < 2), real
-    assert (tmp_path / "label-skew.pdf").exists()
 
 
 @pytest.mark.parametrize(
@@ -605,13 +445,6 @@ def test_a_correct_document_passes() -> None:
     )
     checks = [fence_problems(text), experiment_problems(text), command_problems(text), link_problems(text, ROOT)]
     assert checks == [[], [], [], []]
-
-
-@pytest.mark.extra
-def test_python_blocks_share_a_namespace_and_fail_on_errors_and_warnings(tmp_path: Path) -> None:
-    assert execute("x.md", "```python\na = 1\n```\n\n```python\nassert a == 1\n```\n", tmp_path).returncode == 0
-    assert 'File "x.md", line 4' in execute("x.md", "\n\n```python\nraise ValueError\n```\n", tmp_path).stderr
-    assert execute("x.md", "```python\nimport warnings\nwarnings.warn('x')\n```\n", tmp_path).returncode != 0
 
 
 def test_only_equal_parameters_are_described_once() -> None:

@@ -29,9 +29,9 @@ COSTLY = ("diloco", "ggeur-mnist", "spsa-gpt", "spsa-gpt-start")
 def examples():
     for path in sorted([*ROOT.glob("examples/*.toml"), *ROOT.glob("examples/algorithms/*.toml")]):
         name = str(path.relative_to(ROOT / "examples").with_suffix(""))
-        marks = [pytest.mark.data(*DATA_SETS[name])] if name in DATA_SETS else []
+        marks = [pytest.mark.needs(data=DATA_SETS[name])] if name in DATA_SETS else []
         if name in COSTLY:
-            marks += [pytest.mark.slow, pytest.mark.exhaustive]
+            marks += [pytest.mark.release]
         if name not in NEED_DOWNLOADS and not name.endswith(".schema"):
             yield pytest.param(name, marks=marks)
 
@@ -60,7 +60,22 @@ WARNINGS = {
 """Example -> a part of each of its warnings."""
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "adult",
+        "byzantine",
+        "fedsyn-mnist",
+        "gossip",
+        "ifca",
+        "patients",
+        "quickstart",
+        "regression",
+        "spsa",
+        "study-methods",
+        "tables",
+    ]
+)
 @pytest.mark.parametrize("name", [*examples()])
 def test_an_example_begins_with_the_listed_warnings(name, caplog, request):
     if name in DATA_SETS:

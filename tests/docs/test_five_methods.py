@@ -1,51 +1,17 @@
-"""examples/five_methods. CI runs its quick mode, mostly with two rounds per stage; the full run is weekly."""
+"""The options of examples/five_methods, mostly with two rounds per stage. tests/journeys has its quick form."""
 
-import importlib
-import os
-import subprocess
-import sys
 from html import escape, unescape
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from five_methods_example import assert_attackers_are_weighted_down, example, results_in, run_script  # noqa: F401
 from heads import ray_head
-from paths import ROOT
 from PIL import Image
 
 import fedgen
 
-HOME = ROOT / "examples" / "five_methods"
 SHORT = {"federation.rounds": 2, "tracking.report": False}
-
-
-@pytest.fixture
-def example(monkeypatch):
-    monkeypatch.syspath_prepend(HOME)
-    yield importlib.import_module
-    for file in HOME.glob("*.py"):
-        sys.modules.pop(file.stem, None)
-
-
-def run_script(folder, *words):
-    command = [sys.executable, str(HOME / "run.py"), *words]
-    folder.mkdir(exist_ok=True)
-    environment = {**os.environ, "RAY_AUTH_MODE": "disabled"}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return [line.split()[0] for line in done.stdout.splitlines()[-4:-1]]
-
-
-def results_in(home):
-    """Return the runs that the script has made in a directory, by name."""
-    folders = (file.parent for file in home.glob("runs/five-methods/*/result.json"))
-    return {folder.name.rsplit("-", 2)[0]: fedgen.Result.open(folder) for folder in folders}
-
-
-def assert_attackers_are_weighted_down(figures, *results):
-    for result in results:
-        honest, byzantine = (np.mean(figures.rule_weights(result, each)[1]) for each in ("honest", "byzantine"))
-        assert byzantine < honest / 3
 
 
 def write_images(folder, classes, mode="RGB", size=(8, 8), count=120):
@@ -72,8 +38,7 @@ def own_images(tmp_path_factory):
     return home, words, run_script(home, *words, "--set", "runtime.backend=serial")
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_ray_cluster_gives_the_same_hashes_and_a_page(own_images, tmp_path):
     _, words, alone = own_images
     # At Ray's default priority, its workers get almost no CPU time beside other tests.
@@ -87,19 +52,7 @@ def test_a_ray_cluster_gives_the_same_hashes_and_a_page(own_images, tmp_path):
     assert (out / "figure.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.slow
-def test_the_quick_mode_learns_and_weights_the_attackers_down(example, tmp_path):
-    changes = {"tracking.report": False, "runtime.backend": "serial"}
-    stages = example("stages").Stages(tmp_path, ({}, {}), changes, quick=True)
-    classifier = stages.classifier(stages.generator({}), {})
-    adapted = stages.adaptation(classifier, {})
-    assert classifier.metrics["accuracy"] > 0.6
-    assert adapted.metrics["accuracy"] > adapted.initial_metrics["accuracy"] + 0.02
-    assert_attackers_are_weighted_down(example("figures"), classifier, adapted)
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_the_full_run_beats_its_baselines(example, tmp_path):
     run_script(tmp_path)
     results = results_in(tmp_path)
@@ -109,7 +62,7 @@ def test_the_full_run_beats_its_baselines(example, tmp_path):
     assert_attackers_are_weighted_down(example("figures"), results["generator"], classifier, adapted)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_plot_counts_the_bytes_of_training_and_sharing_the_generator(example, own_images):
     results = results_in(own_images[0])
     generator, classifier = results["generator"], results["classifier"]
@@ -128,6 +81,7 @@ def test_the_plot_counts_the_bytes_of_training_and_sharing_the_generator(example
     assert with_generator == pytest.approx(training + download + baseline)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("quick", [False, True])
 def test_every_variant_is_a_different_valid_experiment(example, quick):
     stages, identities = example("stages"), set()
@@ -144,7 +98,7 @@ def test_every_variant_is_a_different_valid_experiment(example, quick):
     assert len(identities) == len(variants)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_variant_is_tuned_on_validation_data_and_gets_a_row(example, tmp_path, monkeypatch):
     leave_out = example("leave_out")
     monkeypatch.setattr(leave_out, "SEEDS", (0, 1))
@@ -173,7 +127,7 @@ def test_tuning_chooses_by_validation_accuracy(example):
     assert example("leave_out").tune(stage, example("stages").CLASSIFIER, {}) == {"training.optimizer.lr": 0.6}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_another_file_adapts_on_the_data_of_stage_3_and_its_bytes_are_counted(example, tmp_path):
     stages = example("stages")
     runs = stages.Stages(tmp_path, ({}, {}), {**SHORT, "data.clients": 10, "runtime.backend": "serial"})
@@ -186,7 +140,7 @@ def test_another_file_adapts_on_the_data_of_stage_3_and_its_bytes_are_counted(ex
     assert dataset.params == {"domain": "slanted", "images": 1600}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights_and_warnings(example, own_images):
     home, *_ = own_images
     out = home / "runs/five-methods"
@@ -214,7 +168,8 @@ def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights
     image.write_bytes(original)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["ab--0-night is no folder"])
 @pytest.mark.parametrize(
     ("classes", "shifted_classes", "count", "message"),
     [

@@ -88,6 +88,8 @@ def cases_of(name):
     return plan_runs(tables, parse_sweep(tables.pop("sweep") | {"seeds": 1}, name), name)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["one-byte-spsa"])
 @pytest.mark.parametrize("name", STUDIES)
 def test_all_cases_are_valid_and_the_small_study_has_the_rows_of_the_full_one(name):
     full, small = (
@@ -101,6 +103,8 @@ def test_all_cases_are_valid_and_the_small_study_has_the_rows_of_the_full_one(na
     assert small == full
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["fedsyn", "one-byte-spsa"])
 @pytest.mark.parametrize("name", STUDIES)
 def test_the_header_has_the_number_of_runs_and_a_command_for_one_row(name):
     text, tables = (PAPERS / f"{name}.toml").read_text(), tables_of(name)
@@ -111,6 +115,7 @@ def test_the_header_has_the_number_of_runs_and_a_command_for_one_row(name):
     assert len({(run.experiment.experiment.label, run.experiment.aggregation.rule.name) for run in runs}) == 1
 
 
+@pytest.mark.release
 def test_a_client_alone_has_two_classes_of_the_subset(tmp_path):
     subset = {"name": "subset:Subset", "dataset": images(tmp_path, (28, 28)), "train": 200}
     alone = {"name": "one_client:OneClient", "number": 3}
@@ -133,6 +138,8 @@ def one_case(name, folder, settings, **sweep):
     return {metric: estimate.mean for metric, estimate in row.estimates.items()}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["fedavg-mnist"])
 @pytest.mark.parametrize("name", MODELS)
 def test_the_model_has_the_size_of_the_papers(name, tmp_path):
     shape, size = MODELS[name]
@@ -145,7 +152,7 @@ def test_the_attacked_resnet_has_the_data_of_its_weights_with_every_seed():
     assert attacked.data == trained.replace(data={"split_seed": trained.experiment.seed}).data
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("empty_pdfs")
 def test_flag_takes_the_steps_of_the_authors_code(tmp_path):
     """Their step has the length of the rate times at most n / m, whatever the size of the gradients."""
@@ -159,7 +166,7 @@ def test_flag_takes_the_steps_of_the_authors_code(tmp_path):
     assert (after - before).mean() < 0  # uniform noise is a gradient, so the weights fall
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.usefixtures("empty_pdfs")
 def test_variance_correction_reports_the_ticks_to_its_target(tmp_path):
     settings = {"data.dataset": images(tmp_path, (28, 28), 100), "data.clients": 10, "federation.rounds": 14}
@@ -167,7 +174,8 @@ def test_variance_correction_reports_the_ticks_to_its_target(tmp_path):
     assert found["simulated_seconds_to_target"] == 14
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 @pytest.mark.usefixtures("empty_pdfs")
 def test_ggeur_trains_a_head_on_embeddings(tmp_path):
     pytest.importorskip("transformers")
@@ -180,7 +188,8 @@ def test_ggeur_trains_a_head_on_embeddings(tmp_path):
     assert found["upload_MB"] > 2 * 10 * head_bytes / 1e6  # the class statistics are larger than the head
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 @pytest.mark.usefixtures("empty_pdfs")
 def test_one_byte_spsa_sends_one_byte_per_direction(tmp_path):
     pytest.importorskip("transformers")
@@ -198,7 +207,7 @@ def test_one_byte_spsa_sends_one_byte_per_direction(tmp_path):
     assert found["memory_MB"] > 0
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.usefixtures("empty_pdfs")
 def test_fedsyn_reports_tstr_and_the_membership_audit(tmp_path):
     networks = {"name": "dcgan32", "generator_channels": [8, 4, 4], "discriminator_channels": [8, 4, 4], "hidden": 8}
@@ -209,6 +218,7 @@ def test_fedsyn_reports_tstr_and_the_membership_audit(tmp_path):
     assert 0.25 < found["membership_auc"] < 0.75
 
 
+@pytest.mark.release
 def test_diloco(tmp_path):
     changes = {**texts(tmp_path), "model.width": 16, "training.steps": 10}
     changes["data.dataset.parameters"] = {"files": ["questions.jsonl:question"]}
@@ -216,6 +226,7 @@ def test_diloco(tmp_path):
     assert second.metrics["perplexity"] < first.metrics["perplexity"]
 
 
+@pytest.mark.release
 def test_lenet_trains_as_with_the_reference_engine(tmp_path):
     losses = []
     for engine in ("auto", "reference"):

@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from paths import ROOT
 
-pytestmark = pytest.mark.site
+pytestmark = pytest.mark.needs("docs")
 
 
 class Page(HTMLParser):
@@ -39,6 +39,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "html"
 
 
+@pytest.mark.ci
 def test_every_document_has_a_page_in_the_sidebar(site: Path) -> None:
     documents = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deploy/**/*.md")]
     pages = {path.relative_to(ROOT).with_suffix(".html").as_posix() for path in documents}
@@ -46,6 +47,7 @@ def test_every_document_has_a_page_in_the_sidebar(site: Path) -> None:
     assert pages - {urlsplit(link).path for link in Page(site / "README.html").links} == {"README.html"}
 
 
+@pytest.mark.ci
 def test_no_internal_link_is_broken(site: Path) -> None:
     pages = {path: Page(path) for path in site.glob("**/*.html")}
     broken = []
@@ -59,6 +61,7 @@ def test_no_internal_link_is_broken(site: Path) -> None:
     assert broken == []
 
 
+@pytest.mark.ci
 def test_docstrings_and_examples_are_on_the_site(site: Path) -> None:
     assert "fedgen.sweep" in Page(site / "docs/reference/python.html").anchors
     classes = Page(site / "docs/reference/classes.html").anchors

@@ -11,7 +11,7 @@ from paths import ROOT
 
 from fedgen import Experiment, Result, SettingError, run
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 
 def printed(example, folder, *arguments, **variables):
@@ -21,6 +21,7 @@ def printed(example, folder, *arguments, **variables):
     return done.stdout
 
 
+@pytest.mark.release
 def test_optuna_prunes_and_finds_a_good_rate(tmp_path):
     pytest.importorskip("optuna")
     for _ in range(2):  # in one folder
@@ -28,6 +29,7 @@ def test_optuna_prunes_and_finds_a_good_rate(tmp_path):
         assert re.fullmatch(r"[1-4] trials pruned, test accuracy [89]\d\.\d%\n", done.stdout), done.stderr
 
 
+@pytest.mark.release
 def test_hydra_runs_each_job_in_its_own_directory(tmp_path):
     pytest.importorskip("hydra")
     options = ["hydra.job.chdir=true", "hydra.sweep.dir=jobs", "+tracking.report=false"]
@@ -36,6 +38,7 @@ def test_hydra_runs_each_job_in_its_own_directory(tmp_path):
     assert poor < 0.5 < good
 
 
+@pytest.mark.release
 def test_ray_tune_stops_a_poor_trial(tmp_path):
     pytest.importorskip("tensorboardX")
     (tmp_path / "ray_bootstrap_config.yaml").write_text("{}\n")  # else Ray's head asks for a cloud's metadata

@@ -45,14 +45,14 @@ def accuracy_of(result):
     return float((nn.Linear.forward(result.model(), X).argmax(1) == Y).double().mean())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("layer", [nn.Linear, Caching])
 def test_metrics_cover_all_nodes_of_the_right_graphs(layer, run_in):
     result = run_in(graph_experiment(predictions, layer, ["accuracy"]))
     assert result.metrics["accuracy"] == result.saved_metrics["accuracy"] == pytest.approx(accuracy_of(result))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_batch_weight_weights_the_clients(run_in):
     def further(outputs, y):
         return {"accuracy": (outputs.argmax(1) == y).double().mean(), "nodes": len(y)}
@@ -61,7 +61,7 @@ def test_the_batch_weight_weights_the_clients(run_in):
     assert result.metrics["client_sample_weighted_accuracy"] == pytest.approx(accuracy_of(result))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "state"), [("size", "completed"), ("size_loss", "degraded")])
 def test_undefined_batches_are_left_out_unless_of_a_loss(name, state, run_in):
     result = run_in(graph_experiment(lambda outputs, y: {name: len(y) if len(y) < 40 else torch.nan}))
@@ -71,7 +71,7 @@ def test_undefined_batches_are_left_out_unless_of_a_loss(name, state, run_in):
         assert any("batches" in warning for warning in result.warnings)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_clients_that_train_alone_warn_of_undefined_validation_batches(run_in):
     def further(outputs, y):
         return {"size": torch.nan if len(y) == 3 else len(y)}
@@ -81,7 +81,7 @@ def test_clients_that_train_alone_warn_of_undefined_validation_batches(run_in):
     assert any("validation size is undefined for some batches" in warning for warning in result.warnings)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_wholly_undefined_metric_is_left_out(run_in):
     result = run_in(graph_experiment(predictions, metrics=["auc"], validation=[(X, 0 * Y)]))
     assert (result.state, result.best.by) == ("completed", "validation_loss")

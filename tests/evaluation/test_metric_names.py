@@ -12,6 +12,7 @@ from fedgen.evaluation.metric_names import MetricName, Split, Statistic
 MEASURES = ("accuracy", "loss", "auc", "domain_accuracy", "my_own", "f1")
 
 
+@pytest.mark.ci
 @given(st.text(st.sampled_from("ab_"), max_size=9) | st.sampled_from(["client_", "p10", "worst_", "train", "_judged"]))
 @settings(max_examples=100)
 def test_every_text_survives_parsing_and_formatting(rest: str) -> None:

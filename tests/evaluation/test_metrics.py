@@ -111,6 +111,7 @@ class Wordy(Largest):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_custom_metrics_over_whole_sets_and_the_confusion_matrix(
     mode: str,
@@ -179,6 +180,7 @@ def test_a_custom_loss_may_weight_its_samples() -> None:
     assert finish_metric(lengths, values, targets) == 1.75
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_metrics_of_sequences_count_their_tokens(
     mode: str,
@@ -231,6 +233,7 @@ class Skipping(LocalSgd):
 """
 
 
+@pytest.mark.ci
 def test_a_method_without_values_per_sample_gets_an_explanation(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], user_module: Callable[[str, str], Path]
 ) -> None:

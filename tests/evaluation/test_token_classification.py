@@ -44,7 +44,7 @@ def classes_first(model, batch):
     return {**result, "outputs": result["outputs"].mT}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("length", "ignored", "training", "model"),
     [

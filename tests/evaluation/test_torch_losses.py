@@ -29,6 +29,8 @@ def train(net, loss, data, folder, metrics=(), **training):
     return run(experiment, folder)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["loss3-y3-training3"])
 @pytest.mark.parametrize(
     ("loss", "y", "training"),
     [
@@ -72,6 +74,7 @@ def test_a_sum_is_refused():
         Experiment(model={"loss": nn.MSELoss(reduction="sum")})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("loss", "net", "x", "y"),
     [

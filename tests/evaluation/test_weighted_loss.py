@@ -15,6 +15,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.training.engines.stacked_losses import objective_of
 
 
+@pytest.mark.ci
 @given(
     weights=st.lists(st.floats(0, 10, allow_subnormal=False), min_size=2, max_size=5),
     smoothing=st.floats(0, 0.9, allow_subnormal=False),

@@ -176,6 +176,8 @@ def run_twice(whole: Federation, folder: Path) -> tuple[Played, Played]:
     return simulated, run_rounds(server, Sites(whole, server), folder / "apart")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["sgd-star"])
 @pytest.mark.parametrize(("training", "mode"), list(cases()))
 def test_participants_with_only_their_own_samples_reach_the_same_model(
     training: dict[str, Any], mode: str, tmp_path: Path
@@ -189,7 +191,7 @@ def test_participants_with_only_their_own_samples_reach_the_same_model(
     assert (whole.method.state_evaluator() is not None) == (training["method"] in JUDGED_BY_ALL)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_client_measures_the_radius_of_spsa_on_its_own_samples() -> None:
     whole = Federation(experiment({"method": "spsa"}, "star"))
     request = RadiusRequest(whole.method.initial_state(0)["model"], batch_count=2)
@@ -199,6 +201,7 @@ def test_a_client_measures_the_radius_of_spsa_on_its_own_samples() -> None:
     assert report != report_radius(whole, request, 2)
 
 
+@pytest.mark.ci
 def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[..., Any], tmp_path: Path) -> None:
     @registered("method", "nosy")
     @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import quick
 
 from fedgen.server.report.page import write_report
 from fedgen.server.run.result import Result
@@ -37,7 +36,9 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("loop", quick(LOOPS, "star", "gossip"))
+@pytest.mark.ci
+@pytest.mark.covering_set
+@pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_with_one_participant_completes(case: str, loop: str, tiny: Any, run_in: Callable[..., Result]) -> None:
     result = run_in(tiny(**CASES[case], **LOOPS[loop]))
@@ -48,7 +49,9 @@ def test_a_run_with_one_participant_completes(case: str, loop: str, tiny: Any, r
     assert ("1 peer with" if loop != "star" else "1 client with") in page or "one honest" in case
 
 
-@pytest.mark.parametrize("loop", quick(LOOPS, "star", "gossip"))
+@pytest.mark.ci
+@pytest.mark.covering_set
+@pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize(("features", "classes", "tests"), [(1, 2, 1), (4, 1, 3), (1, 1, 1)])
 def test_one_feature_class_or_test_sample(
     features: int, classes: int, tests: int, loop: str, tmp_path: Path, tiny: Any, run_in: Callable[..., Result]
@@ -64,6 +67,7 @@ def test_one_feature_class_or_test_sample(
     assert write_report(result.folder).exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("loop", ["gossip", "virtual time"])
 def test_the_means_leave_out_the_attackers_of_this_round(
     loop: str, registered: Callable[..., Any], tiny: Any, run_in: Callable[..., Result]

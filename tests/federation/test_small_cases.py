@@ -43,6 +43,7 @@ def test_restoring_samples_also_undoes_the_norm_scaling(tmp_path: Path) -> None:
         np.testing.assert_allclose(data.scaling.restored(data.x).numpy(), x, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_a_run_with_large_and_nearly_equal_targets_completes(tmp_path: Path) -> None:
     rows = "".join(f"{i % 7},{5412345 + i % 3}\n" for i in range(60))
     experiment = table(tmp_path, f"a,metres\n{rows}", kind="numbers")
@@ -71,6 +72,7 @@ def test_identifier_columns_with_one_word_names_are_detected(name: str) -> None:
     assert not is_identifier(name, [str(number % 5) for number in range(50)])
 
 
+@pytest.mark.ci
 def test_a_longer_run_says_that_its_schedule_is_stretched(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -85,6 +87,7 @@ def test_noise_that_protects_nothing_is_named(tiny: Callable[..., Experiment]) -
     assert 'privacy.noise = "repeatable" has no effect' in note
 
 
+@pytest.mark.ci
 def test_gossip_that_learns_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 3)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "data": {"clients": 20}}
@@ -101,6 +104,7 @@ def test_a_method_without_epochs_differs_only_by_its_name() -> None:
     assert list(found) == ["training.method"]
 
 
+@pytest.mark.ci
 def test_a_short_asynchronous_run_is_not_flagged_for_lack_of_learning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

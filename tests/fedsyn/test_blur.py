@@ -163,7 +163,7 @@ def test_classes_without_variance_have_no_axes(count):
     assert torch.equal(blurred_geometry(statistics, (1, 2, 2), 3, 1.0).roots, torch.zeros(2, 3, 4))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_audit_finds_less_as_the_strength_grows():
     x, y = (each[torch.randperm(1797, generator=torch.Generator().manual_seed(0))] for each in DIGITS)
     statistics, aucs = statistics_of(x[:500].flatten(1), y[:500], 10), []
@@ -174,6 +174,7 @@ def test_the_audit_finds_less_as_the_strength_grows():
     assert aucs[0] > 0.65 > aucs[1] > 0.55 > aucs[2]
 
 
+@pytest.mark.ci
 def test_the_gaussian_baseline_has_the_same_blur():
     x, y = smooth_images([30, 30], (1, 6, 6))
     statistics = statistics_of(x, y, 2)

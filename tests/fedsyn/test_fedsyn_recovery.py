@@ -62,12 +62,10 @@ def hashes(result: Result) -> tuple[str, str | None]:
     return result.sha256, result.client_sha256
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("method", METHODS)
-def test_a_worker_killed_during_a_round_does_not_change_the_generator(
-    method: str, tmp_path: Path, cluster: None
-) -> None:
+@pytest.mark.needs("ray")
+def test_a_worker_killed_during_a_round_does_not_change_the_generator(method: str, tmp_path: Path) -> None:
     marker = tmp_path / "marker"
     name = f"deadly_{method}"
     (tmp_path / f"{name}.py").write_text(DEADLY.format(marker=str(marker)))
@@ -84,9 +82,8 @@ def test_a_worker_killed_during_a_round_does_not_change_the_generator(
     assert [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "retried"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_killed_driver_resumes_to_the_same_generator(method: str, tmp_path: Path) -> None:
     """kill -9 between two checkpoints, gone on with in this process."""
     folder = tmp_path / "killed"

@@ -63,7 +63,7 @@ def events(result):
     return [json.loads(line) for line in (result.folder / "events.jsonl").read_text().splitlines()]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_training_begins_at_the_gaussians_of_the_pooled_classes(gan, run_in):
     experiment = gan(rounds=0, model={"latent": 64, "output": "linear", **EXACT}, data={"clients": 2})
     result = run_in(experiment)
@@ -76,7 +76,7 @@ def test_training_begins_at_the_gaussians_of_the_pooled_classes(gan, run_in):
     assert np.linalg.norm(np.cov(samples.T) - expected) < 0.2 * np.linalg.norm(expected)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_by_default_a_run_keeps_only_blurred_statistics_and_blurs_its_baseline(gan, run_in, tmp_path, monkeypatch):
     seeds, default_rng = [], np.random.default_rng
     monkeypatch.setattr(np.random, "default_rng", lambda seed=None: seeds.append(seed) or default_rng(seed))
@@ -106,7 +106,7 @@ def test_by_default_a_run_keeps_only_blurred_statistics_and_blurs_its_baseline(g
             assert (values in stored) == (result is blurred)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_statistics_are_sent_once_and_counted(gan, run_in):
     setup, first, second = run_in(gan()).records
     method = Federation(gan()).method
@@ -116,6 +116,7 @@ def test_statistics_are_sent_once_and_counted(gan, run_in):
     assert first.bytes.down - second.bytes.down == 4 * 4 * (10 * 17 * 64 + 2 * 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [1, 2, MINIMUM_COUNT - 1, MINIMUM_COUNT, 17])
 def test_an_upload_does_not_contain_the_images_of_a_small_class(gan, count):
     exchange = Federation(gan()).method.setup.exchange
@@ -131,7 +132,7 @@ def test_an_upload_does_not_contain_the_images_of_a_small_class(gan, count):
     assert (unexplained.norm(dim=1) > 0.3 * centred.norm(dim=1)).all()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_class_that_every_client_withholds_is_named_and_borrows_its_statistics(gan, run_in, tmp_path):
     x = np.random.default_rng(0).random((83, 1, 6, 6), np.float32)
     y = np.array([0] * 80 + [1] * 3)
@@ -150,7 +151,7 @@ class Bright(BaseAttack):
         return replace(block, samples=Samples.of(block.x + 100 * byzantine.view(-1, 1, 1, 1, 1), block.y))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_robust_rule_bounds_forged_statistics(gan, run_in):
     forged = {"byzantine": {"attack": Bright, "clients": 1}, "data": {"clients": 6}, "model": EXACT}
     honest = constants(run_in(gan(rounds=0, data={"clients": 6}, model=EXACT), "honest"))["generator.means"]
@@ -164,6 +165,7 @@ def test_a_robust_rule_bounds_forged_statistics(gan, run_in):
     assert (constants(blurred)["generator.means"] - honest).abs().max() < 0.4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "privacy", [{"epsilon": 2.0}, {"epsilon": 2.0, "unit": "sample"}, {"release": {"name": "local", "clip": 1.0}}]
 )
@@ -172,7 +174,7 @@ def test_an_epsilon_is_refused_with_the_networks_to_use(gan, run_in, privacy):
         run_in(gan(privacy=privacy))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("method", "mode", "model"),
     [
@@ -199,7 +201,7 @@ def test_a_run_exports_its_statistics_once(gan, run_in, tmp_path, method, mode, 
     np.testing.assert_allclose(standalone.load(folder).sample(20, "balanced")[0], expected, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_every_command_that_describes_a_release_states_the_membership_audit(gan, run_in, tmp_path, capsys):
     data = {"validation": 0.5, "standardise": True}
     result = run_in(gan(rounds=0, data=data, model={"output": "linear", **EXACT}, tracking={"report": True}))
@@ -216,7 +218,7 @@ def test_every_command_that_describes_a_release_states_the_membership_audit(gan,
     assert "If you share the export" in (result.folder / "audit.html").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("networks", ["gaussian_residual", "mlp"])
 def test_an_audit_advises_only_what_the_generator_accepts(networks, gan, run_in, monkeypatch):
     leak = AttackFinding("membership", "samples", "being in the data", 0.9, 0.01, None, 0.5, leak=True)
@@ -227,6 +229,7 @@ def test_an_audit_advises_only_what_the_generator_accepts(networks, gan, run_in,
     assert ("privacy.epsilon" in advice, "blur" in advice) == (networks == "mlp", networks != "mlp")
 
 
+@pytest.mark.ci
 def test_clients_train_with_the_pooled_statistics(gan):
     federation = Federation(gan())
     method, clients = federation.method, torch.tensor([0])
@@ -240,7 +243,7 @@ def test_clients_train_with_the_pooled_statistics(gan):
     assert not torch.allclose(rows[0], rows[1])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_ggeur_and_a_gan_in_gossip_both_report_with_more_peers_than_classes(gan, run_in):
     wrapper = {"name": "ggeur", "start": "none", "target": 12}
     tables = {"data": {"clients": 12}, "training": {"wrappers": [wrapper]}, "tracking": {"report": True}}

@@ -54,7 +54,7 @@ def no_failures(folder: Path) -> bool:
     return "exhibits_failed" not in (folder / "events.jsonl").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_report_shows_samples_traffic_and_the_hardest_classes(tmp_path: Path) -> None:
     settings = experiment("servergen")
     result = run(settings, tmp_path / "run")
@@ -89,7 +89,7 @@ def test_the_report_shows_samples_traffic_and_the_hardest_classes(tmp_path: Path
     assert sum(int(str(row[3])) for row in table.rows) == sum(map(len, federation.shards))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_an_image_generator_without_classes_is_evaluated_by_appearance(mode: str, tmp_path: Path) -> None:
     pixels = np.random.default_rng(0).integers(0, 256, (60, 8, 8))
@@ -113,6 +113,7 @@ def test_an_image_generator_without_classes_is_evaluated_by_appearance(mode: str
     assert "nothing to learn" not in " ".join(notes(Federation(settings)))
 
 
+@pytest.mark.ci
 def test_figures_of_standardised_images_look_like_the_originals() -> None:
     tables = {"data": {"clients": 4, "standardise": True}}
     federation = Federation(experiment("servergen", **tables, model={"name": "gan", "latent": 8, "output": "linear"}))
@@ -134,10 +135,10 @@ def test_figures_of_standardised_images_look_like_the_originals() -> None:
         np.testing.assert_allclose(picture.images[13 * label : 13 * label + 3], real, atol=1)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["both-gossip", "discriminator-star"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("sync", ["both", "discriminator"])
-@pytest.mark.slow
-@pytest.mark.short(mode="gossip", sync="both")
 def test_peers_and_clients_show_their_own_generators(mode: str, sync: str, tmp_path: Path) -> None:
     run(experiment({"name": "fedsyn", "sync": sync}, mode), tmp_path / "run")
     assert no_failures(tmp_path / "run")
@@ -148,9 +149,9 @@ def test_peers_and_clients_show_their_own_generators(mode: str, sync: str, tmp_p
     assert ("every peer sends each of its neighbours" in words) == (mode == "gossip")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-@pytest.mark.slow
-@pytest.mark.short(mode="star")
 def test_generators_of_byzantine_participants_are_neither_shown_nor_evaluated(mode: str, tmp_path: Path) -> None:
     byzantine = {"attack": "label_flip", "clients": 1}
     settings = experiment({"name": "fedsyn", "sync": "discriminator"}, mode, byzantine=byzantine)
@@ -163,7 +164,7 @@ def test_generators_of_byzantine_participants_are_neither_shown_nor_evaluated(mo
         )
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_exhibits_do_not_change_the_result(tmp_path: Path) -> None:
     hashes = [
         run(experiment("fedsyn", tracking={"report": report}), tmp_path / str(report)).sha256
@@ -200,7 +201,7 @@ def test_a_damaged_frame_is_named() -> None:
     assert "'i' cannot be understood" in notices[0]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_report_shows_a_series_without_a_script(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     run(experiment("fedsyn"), folder)
@@ -218,7 +219,7 @@ def test_the_report_shows_a_series_without_a_script(tmp_path: Path) -> None:
         assert f"input:nth-of-type({number}):checked ~ .frames svg:nth-of-type({number})" in page
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_metrics_of_samples_have_one_curve_each_accuracies_first(tmp_path: Path) -> None:
     run(experiment("fedsyn"), tmp_path / "run")
     page = write_report(tmp_path / "run").read_text()

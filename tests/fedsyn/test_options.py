@@ -47,7 +47,7 @@ def test_the_moving_average_warms_up_to_its_decay_and_is_what_generates():
     assert_close(state["model"], model)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_client_sends_its_size_its_labels_and_laplace_noise_from_its_own_stream():
     plain, noisy = train(build()), train(build(noise=0.25))
     noise = (noisy.rows - plain.rows)[:, :-3]
@@ -57,7 +57,7 @@ def test_a_client_sends_its_size_its_labels_and_laplace_noise_from_its_own_strea
     assert_close(noisy.rows[:, -3:] + 1 / 3, CLASS_COUNTS[COHORT] / SIZES[COHORT, None])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_each_network_takes_its_number_of_steps_at_its_rate():
     """The gradients are clipped to almost nothing, so each step multiplies the weights by 1 - rate * decay."""
     method = {"name": "fedsyn", "discriminator_steps": 3, "generator_lr": 0.2, "discriminator_lr": 0.05}
@@ -71,7 +71,7 @@ def test_each_network_takes_its_number_of_steps_at_its_rate():
         assert_close(trained[columns], factor * start[columns])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("sent", "kept"), [("generator", "discriminator"), ("discriminator", "generator")])
 def test_a_network_that_is_not_sent_trains_alike_and_continues_at_its_client(sent, kept):
     both, one = build(), build(sync=sent)
@@ -83,7 +83,7 @@ def test_a_network_that_is_not_sent_trains_alike_and_continues_at_its_client(sen
     assert_close(train(frozen, update.client_state).client_state["own_network"], update.client_state["own_network"])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_servergen_takes_its_steps_at_its_rate_and_averages_after_each():
     federation = build("servergen", generator_steps=3, generator_lr=0.07, ema=0.38)
     update = train(federation)
@@ -119,7 +119,7 @@ def on_images(networks, **options):
     )
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("networks", "generator", "discriminator"),
     [
@@ -147,7 +147,7 @@ def test_the_layers_have_the_given_widths(networks, generator, discriminator):
         assert [pair for name, pair in widths.items() if name.startswith(network)] == expected
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_classifiers_learn_from_the_given_number_of_samples_at_the_given_size(run_in, monkeypatch):
     inputs = {}
     monkeypatch.setattr(NetworkClassifier, "_train", lambda self, module, x, y, seed: inputs.update({len(x): x}))
@@ -212,6 +212,7 @@ def test_the_gradient_penalty_follows_its_weight():
     torch.testing.assert_close(gan(X, Y, drawn, "discriminator"), expected)
 
 
+@pytest.mark.ci
 def test_the_anchor_weighs_the_squared_residual(tiny):
     model = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2, "anchor": 2.5}, "latent": 3}
     generator = Federation(tiny(model=model, training=FEDSYN)).learner.model.fresh().generator

@@ -9,7 +9,7 @@ from stored_runs import STORED
 
 import fedgen
 
-pytestmark = [pytest.mark.extra, pytest.mark.usefixtures("brief_features")]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("brief_features")]
 
 HOME = STORED / "5be30d8e" / "gaussian"
 STORED_SAMPLES, *CONTINUED_SAMPLES = np.load(HOME / "samples.npy")

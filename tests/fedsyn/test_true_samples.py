@@ -85,7 +85,7 @@ def remove_statistics(folder):
     (folder / "card.json").write_text(json.dumps(card))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["fedsyn", {"name": "servergen", "keep": 0.5}], ids=["plain", "filtered"])
 def test_batch_norm_without_statistics_gives_the_class_that_is_asked_for(method, tmp_path):
     result = train(Normalising, tmp_path, method)
@@ -101,7 +101,7 @@ def test_batch_norm_without_statistics_gives_the_class_that_is_asked_for(method,
     assert_each_class_is_right_alone(lambda count, label: earlier.sample(count, label).x)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("classes", [(), (2,)], ids=["none", "one"])
 def test_a_run_reports_the_worst_class_and_names_those_that_have_collapsed(classes, tmp_path):
     result = train(Collapsed(classes), tmp_path)

@@ -100,6 +100,7 @@ def test_an_unknown_encoding_is_refused(encoding, tmp_path):
         load(tmp_path, "table", encoding=encoding)
 
 
+@pytest.mark.ci
 def test_predict_does_not_inherit_the_encoding(tmp_path, capsys):
     table = write(tmp_path / "table.csv")
     result = train(experiment(table, encoding="cp1250"), tmp_path / "run")
@@ -112,6 +113,7 @@ def test_predict_does_not_inherit_the_encoding(tmp_path, capsys):
     assert len(capsys.readouterr().out.splitlines()) == 31
 
 
+@pytest.mark.ci
 def test_a_run_may_change_its_encoding_but_not_its_samples(tmp_path):
     table, folder = write(tmp_path / "table.csv"), tmp_path / "run"
     assert experiment(table, encoding="cp1250").identity == experiment(table).identity
@@ -144,6 +146,7 @@ def note_code_pages(folder, pages):
         events.writelines(lines)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("second", ["cp1250", "cp1252", None])
 def test_a_stored_run_gets_the_code_page_that_its_notes_name_for_all_files(second, tmp_path):
     files = [tmp_path / site / "rows.csv" for site in ("north", "south")]
@@ -162,6 +165,7 @@ def test_a_stored_run_gets_the_code_page_that_its_notes_name_for_all_files(secon
     assert ('encoding = "cp1250"' in (folder / "resolved.toml").read_text()) == (second == "cp1250")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("second", ["ascii", "utf-8-sig"])
 def test_a_stored_run_gets_its_code_page_beside_files_that_it_cannot_change(second, tmp_path):
     other = ROWS.replace(".5", ".25").encode(second, "ignore").decode(second)
@@ -172,6 +176,7 @@ def test_a_stored_run_gets_its_code_page_beside_files_that_it_cannot_change(seco
     assert fedgen.resume(folder, rounds=2, progress=False).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_a_study_keeps_its_runs_in_one_row_under_another_encoding(tmp_path, monkeypatch):
     play_here(monkeypatch)
     table, options = write(tmp_path / "table.csv", encoding="utf-8"), {"out": tmp_path / "study", "progress": False}
@@ -186,6 +191,7 @@ def test_a_study_keeps_its_runs_in_one_row_under_another_encoding(tmp_path, monk
     assert "encoding" not in (tmp_path / "study" / "table.csv").read_text().partition("\n")[0]
 
 
+@pytest.mark.ci
 def test_a_stored_run_on_a_subclass_lacks_the_setting_and_resumes(tmp_path, user_module):
     user_module("own_tables", "from fedgen.plugins.tables.table_source import OwnTable\nclass Rows(OwnTable): pass")
     on_subclass = experiment(write(tmp_path / "table.csv", encoding="utf-8"), name="own_tables:Rows")
@@ -209,6 +215,7 @@ def test_utf8_is_refused_under_a_code_page_unless_it_is_ascii_or_marked(page, tm
         )
 
 
+@pytest.mark.ci
 def test_a_stored_run_goes_on_reading_utf8_in_its_code_page(tmp_path):
     table = write(tmp_path / "table.csv", encoding="utf-8")
     with reading_new_data(False):  # as in 0.10
@@ -234,6 +241,7 @@ def test_utf16_without_a_mark_is_read_or_gets_a_remedy_that_works(actual, named,
         assert read(path) == ROWS
 
 
+@pytest.mark.ci
 def test_only_a_stored_study_reads_utf8_in_a_code_page_and_is_not_told_to_drop_its_reading(tmp_path, monkeypatch):
     play_here(monkeypatch)
     garbled = experiment(write(tmp_path / "table.csv", encoding="utf-8"), encoding="latin-1", reading=6)

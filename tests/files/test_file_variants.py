@@ -177,7 +177,7 @@ def test_the_user_may_name_the_decimal_mark(tmp_path: Path) -> None:
     assert load(tmp_path, "table", label="sick", decimal=",").x[:, 4].max() == pytest.approx(9.012)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_locale_of_the_machine_changes_nothing(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", NORMAL)
     code = (

@@ -51,7 +51,7 @@ cli.main(["run", "experiment.toml", "--check"])
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_command_line_imports_torch_without_collections(tmp_path: Path) -> None:
     (tmp_path / "experiment.toml").write_text("federation.rounds = 1")
     output = subprocess.check_output([sys.executable, "-c", WATCHED_START], cwd=tmp_path, text=True)

@@ -67,6 +67,7 @@ def test_a_run_reads_the_users_file_names_both_and_resumes(cache, tmp_path):
     assert fedgen.resume(result.folder, rounds=2, progress=False).rounds == 2
 
 
+@pytest.mark.ci
 def test_a_stored_run_keeps_its_file(cache, tmp_path):
     folder = fedgen.run(experiment_on(cache), tmp_path / "run", progress=False).folder
     as_stored_by_an_earlier_version(folder)
@@ -76,7 +77,7 @@ def test_a_stored_run_keeps_its_file(cache, tmp_path):
     assert fedgen.run(longer, folder, resume=True, progress=False).rounds == 3
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("runs_at_once", [1, 2])
 def test_a_stored_study_keeps_its_file_for_further_runs(runs_at_once, cache, tmp_path):
     options = {"out": tmp_path / "study", "runs_at_once": runs_at_once, "progress": False}

@@ -48,7 +48,7 @@ def sampled(source: Path, out: Path, *options: str) -> Path:
     return out
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("source", ["run", "exported"])
 def test_synthetic_rows_look_like_the_table(source: str, german: Path, tmp_path: Path) -> None:
     raw = sampled(german / source, tmp_path / "rows.csv", "--format", "table").read_bytes()
@@ -65,7 +65,8 @@ def test_synthetic_rows_look_like_the_table(source: str, german: Path, tmp_path:
     assert ward in ("Köln", "'=1+1", "Ulm")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
 @pytest.mark.parametrize("form", ["plain", "table"])
 def test_rows_are_read_again_as_they_were_drawn(form: str, suffix: str, german: Path, tmp_path: Path) -> None:
@@ -81,7 +82,7 @@ def test_rows_are_read_again_as_they_were_drawn(form: str, suffix: str, german: 
     assert units.get("Gewicht") == ("kg" if form == "table" else "")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_sheet_has_numbers_days_and_texts(german: Path, tmp_path: Path) -> None:
     openpyxl = pytest.importorskip("openpyxl")
     sheet = openpyxl.load_workbook(sampled(german / "run", tmp_path / "rows.xlsx", "--format", "table")).active
@@ -97,7 +98,7 @@ def test_a_sheet_has_numbers_days_and_texts(german: Path, tmp_path: Path) -> Non
     assert "=1+1" in {cell.value for cell in wards}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_predictions_look_like_their_table(german: Path, tmp_path: Path) -> None:
     dataset = {"name": "table", "path": str(german / "table.csv"), "encoding": "cp1252"}
     data = {"dataset": dataset, "clients": 2, "standardise": True}

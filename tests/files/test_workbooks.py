@@ -89,6 +89,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("standardise", [False, True])
 def test_a_workbook_gives_the_features_of_the_csv_file(standardise: bool, folder: Path) -> None:
     csv, xlsx = (OwnTable(path=f"patients{suffix}").load(folder).single() for suffix in (".csv", ".xlsx"))
@@ -102,6 +103,7 @@ def test_a_workbook_gives_the_features_of_the_csv_file(standardise: bool, folder
     assert any(not missing(remark, "sheet 'Patients'", "Notes left out") for remark in xlsx.remarks)
 
 
+@pytest.mark.ci
 def test_a_schema_is_drafted_and_obeyed_alike(folder: Path, tmp_path: Path) -> None:
     for suffix in (".csv", ".xlsx"):
         (tmp_path / f"schema{suffix}.toml").write_text(str(draft_schema(folder / f"patients{suffix}")), "utf-8")
@@ -184,6 +186,7 @@ def test_the_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.Monkey
         read_table(path)
 
 
+@pytest.mark.ci
 def test_describe_reads_a_workbook(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["describe", str(folder / "patients.xlsx")]) == 0
     out, err = capsys.readouterr()

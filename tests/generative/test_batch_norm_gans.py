@@ -31,14 +31,14 @@ def dcgan(tiny):
     return make
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("method", "mode", "rule"),
     [
         ({"name": "fedsyn", "noise": 1e-3}, "star", "median"),
         ({"name": "servergen", "keep": 0.5}, "star", "mean"),
-        pytest.param({"name": "fedsyn"}, "gossip", "mean", marks=pytest.mark.slow),
-        pytest.param({"name": "fedsyn", "sync": "generator"}, "star", "mean", marks=pytest.mark.slow),
+        pytest.param({"name": "fedsyn"}, "gossip", "mean", marks=pytest.mark.release),
+        pytest.param({"name": "fedsyn", "sync": "generator"}, "star", "mean", marks=pytest.mark.release),
         ({"name": "fedsyn", "sync": "discriminator"}, "star", "mean"),
     ],
 )
@@ -53,7 +53,7 @@ def test_a_dcgan_trains_and_exports(dcgan, run_in, tmp_path, method, mode, rule)
     np.testing.assert_allclose(exported.sample(1, 3).x, fedgen.sample(whole.folder, 1, 3).x, atol=1e-6)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_sampling_normalises_by_the_statistics_of_the_averaged_generator(dcgan, run_in):
     sampler = generators_of_run(run_in(dcgan({"name": "servergen"})).folder).trained.sampler
     seen = []
@@ -78,6 +78,7 @@ def test_a_discriminator_that_mixes_samples_gets_real_and_generated_batches_sepa
         torch.testing.assert_close(gan(x, y, z, "discriminator"), expected)
 
 
+@pytest.mark.ci
 def test_sample_level_privacy_refuses_it(dcgan, run_in):
     with pytest.raises(SettingError, match=r"privacy\.unit = 'sample'.*GroupNorm"):
         run_in(dcgan({"name": "fedsyn"}, privacy={"epsilon": 2.0, "unit": "sample"}))

@@ -69,7 +69,7 @@ def test_every_parameter_belongs_to_exactly_one_alternating_update(networks: str
         assert sum(name.startswith(prefixes) for prefixes in Gan.turns.values()) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @settings(max_examples=20, deadline=None)
 @given(
     st.integers(1, 3),
@@ -92,6 +92,8 @@ def test_losses_of_a_batch_are_those_of_its_samples(
         torch.testing.assert_close(together, alone)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("networks", SHAPES)
 # The gradient penalty calls autograd, which vmap does not support. test_plain_networks.py tests its engines.
 @pytest.mark.parametrize("objective", [name for name in OBJECTIVES if name != "wgan_gp"])
@@ -308,6 +310,7 @@ def test_cutout_erases_a_square_of_its_size() -> None:
 # Spectral norm.
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(0, 100))
 def test_the_spectral_norm_estimate_is_a_close_lower_bound(outer: int, inner: int, seed: int) -> None:

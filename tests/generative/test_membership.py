@@ -41,6 +41,7 @@ def test_members_are_found_as_by_a_plain_projection():
     assert audit == audit_statistics(means, axes, members, others, NAMES)
 
 
+@pytest.mark.release
 def test_statistics_of_other_samples_raise_no_alarm_although_the_class_frequencies_differ():
     unrelated = statistics(*draw([100, 100], 0), 16)
     audits = [
@@ -51,6 +52,7 @@ def test_statistics_of_other_samples_raise_no_alarm_although_the_class_frequenci
     assert np.mean([audit.auc for audit in audits]) == pytest.approx(0.5, abs=0.015)
 
 
+@pytest.mark.ci
 def test_a_small_class_that_leaks_is_not_hidden_by_large_ones():
     members = draw([2000, 2000, 30], 0)
     means, axes = statistics(*draw([100, 100, 30], 1), 8)

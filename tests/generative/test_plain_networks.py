@@ -139,6 +139,7 @@ class WithOptions(nn.Linear):
         return super().forward(x).squeeze()
 
 
+@pytest.mark.ci
 def test_flat_networks_with_one_hot_labels_come_back_in_the_units_of_the_data(tmp_path):
     generator = {"name": WithOneHot, "in_features": 6 + CLASSES, "out_features": 16}
     result = completed(gan(generator, partial(WithOneHot, 16 + CLASSES, 1), data={"standardise": True}), tmp_path)
@@ -149,6 +150,7 @@ def test_flat_networks_with_one_hot_labels_come_back_in_the_units_of_the_data(tm
     torch.testing.assert_close(returned.view(6, 2, 8), sampler.draw_values(y, 5).float())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "form", [lambda x: x, lambda x: (x,), lambda x: {"signal": x}], ids=["bare", "tuple", "record"]
 )
@@ -168,6 +170,7 @@ def test_labels_are_not_dropped_because_the_first_client_has_none():
         Federation(gan(samples=([first[:1], second], test)))
 
 
+@pytest.mark.ci
 def test_another_process_is_told_how_to_load_the_generator(tmp_path, monkeypatch):
     folder = completed(gan(), tmp_path).folder
     monkeypatch.setattr(objects, "_HELD", WeakSet())
@@ -176,6 +179,7 @@ def test_another_process_is_told_how_to_load_the_generator(tmp_path, monkeypatch
             fedgen.Result.open(folder).model(like=like)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "facts"),
     [
@@ -206,6 +210,7 @@ class Squashing:
 PAIR = {"generator": None, "discriminator": None, "shape": (16,)}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "facts"),
     [
@@ -221,6 +226,7 @@ def test_what_would_go_wrong_silently_is_noted(tables, facts):
     assert not missing("\n".join(notes(Federation(gan(**tables)))), *facts)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("engine", "objective"), [("auto", "wgan_gp"), ("stacked", "adc"), ("reference", "adc")])
 def test_engines_agree_on_rates_and_discriminator_steps(engine, objective, tmp_path):
     model = {"networks": {"name": "mlp", "hidden": [8]}, "output": "symmetric", "objective": objective}
@@ -236,7 +242,7 @@ def test_engines_agree_on_rates_and_discriminator_steps(engine, objective, tmp_p
         assert found.metrics[name] == pytest.approx(expected.metrics[name], rel=1e-4)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_servergen_trains_them_with_an_optimiser_of_torch_and_its_export_loads(tmp_path):
     def run(name, optimizer):
         method = {"name": "servergen", "keep": 0.5, "generator_steps": 2}
@@ -262,7 +268,7 @@ class WithClosure(nn.Module):
         return self.apply_layer(x)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_networks_that_call_a_layer_through_a_closure_are_exported_with_their_trained_weights(tmp_path):
     torch.manual_seed(0)
     experiment = gan(WithClosure(6, 4), WithClosure(4, 1), shape=(4,), method={"name": "servergen", "keep": 0.5})
@@ -272,7 +278,7 @@ def test_networks_that_call_a_layer_through_a_closure_are_exported_with_their_tr
     torch.testing.assert_close(exported, torch.as_tensor(fedgen.sample(result.folder, 40).x))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_each_peer_returns_its_own_generator(tmp_path):
     generator, discriminator = dcgan()
     tables = {"model": {"latent": [6, 1, 1]}, "gossip": {"topology": "line"}}
@@ -287,6 +293,7 @@ def test_each_peer_returns_its_own_generator(tmp_path):
     assert "take labels" in notes_of(result)
 
 
+@pytest.mark.ci
 def test_trials_leave_the_trained_modules_unchanged():
     generator, discriminator = dcgan()
     experiment = gan(generator, discriminator, (1, 8, 8), model={"latent": [6, 1, 1]})
@@ -295,6 +302,7 @@ def test_trials_leave_the_trained_modules_unchanged():
     torch.testing.assert_close(module.discriminator.module.state_dict(), discriminator.state_dict())
 
 
+@pytest.mark.ci
 def test_a_generator_that_comes_back_changed_degrades_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(generator_module.ToDataUnits, "__call__", lambda self, module, inputs, outputs: outputs)
     result = fedgen.run(gan(data={"standardise": True}), tmp_path)

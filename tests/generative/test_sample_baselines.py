@@ -55,6 +55,7 @@ def test_the_classes_of_the_baseline_share_the_variance_beyond_their_own_axes():
         assert variances[OWN_AXES:].mean() == pytest.approx(0.5, rel=0.1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("shape", [(1,), (1, 8, 8), (3, 17, 22)])
 @pytest.mark.parametrize("counts", [[1], [1, 2, 0, 3], [2] * 150, [60, 1]], ids=["one", "few", "many", "skewed"])
 def test_the_baseline_fits_any_shape_and_number_of_samples(shape, counts):
@@ -69,7 +70,7 @@ def test_the_baseline_fits_any_shape_and_number_of_samples(shape, counts):
     assert torch.equal(samples, sample_gaussians(x, y, 50, 0)[0])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_an_untrained_generator_is_reported_to_lose_to_the_baselines(tiny, run_in, mode):
     method = {"name": "fedsyn", "classifiers": ["knn"], "judged": 300}
@@ -110,7 +111,7 @@ class Rows(nn.Module):
         return x.mean((1, 3))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("standardise", [False, True])
 def test_the_frechet_distance_is_that_of_the_encoders_features(federation, standardise):
     data = federation.dataset
@@ -130,8 +131,8 @@ def test_an_encoder_needs_images():
         fedgen.evaluate_samples(pair, pair, pair, encoder="patches")
 
 
-@pytest.mark.transformers
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("hub")
 def test_a_run_measures_distances_with_a_pinned_model_of_the_hub(tiny, run_in):
     encoder = {"name": "facebook/dinov2-small", "size": 14}
     method = {"name": "fedsyn", "classifiers": ["knn"], "judged": 30, "encoder": encoder}

@@ -54,6 +54,7 @@ def assert_direct(statistics: Statistics, x: Tensor, y: Tensor) -> None:
 partitions = st.tuples(st.integers(1, 40), st.integers(1, 9), st.integers(1, 4), st.integers(1, 8), st.integers(0, 999))
 
 
+@pytest.mark.ci
 @given(partitions)
 @settings(max_examples=100)
 def test_pooled_statistics_are_those_of_all_samples(case: tuple[int, int, int, int, int]) -> None:
@@ -98,6 +99,7 @@ def test_merging_is_stable_far_from_the_origin() -> None:
     torch.testing.assert_close(pooled(parts).covariance(0), direct(x, y, 0)[2], rtol=1e-8, atol=1e-8)
 
 
+@pytest.mark.ci
 def test_a_scatter_of_few_samples_never_becomes_a_matrix() -> None:
     """37,000 features: a matrix would be 11 GB."""
     x, y, _ = samples_of(20, 37_000, 2, 0)
@@ -158,6 +160,7 @@ def uploads(classes: int, features: int, rank: int = 40) -> dict[str, tuple[Uplo
     }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", uploads(1, 1))
 @given(partitions, st.sampled_from([1e-6, 1.0, 1e5]))
 @settings(max_examples=25)
@@ -193,6 +196,7 @@ def test_the_sum_of_uploads_decodes_to_the_pooled_statistics() -> None:
         torch.testing.assert_close(received.within().dense(), expected.within().dense(), **EXACT)
 
 
+@pytest.mark.ci
 @given(partitions, st.sampled_from([0.0, 10.0, 100.0, 1e4]))
 @settings(max_examples=100)
 def test_sums_lose_precision_with_the_offset_but_merged_statistics_do_not(
@@ -232,6 +236,7 @@ def test_upload_sizes() -> None:
 # Shapes.
 
 
+@pytest.mark.ci
 @given(partitions, st.booleans())
 @settings(max_examples=100)
 def test_a_shape_is_the_eigendecomposition(case: tuple[int, int, int, int, int], dense: bool) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import forked
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from messages import missing
 from paths import ROOT
 from torch import Tensor
@@ -84,6 +84,8 @@ UPLOADS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("ggeur", UPLOADS, ids=str)
 @pytest.mark.parametrize("minimum", [1, 8])
 def test_the_server_gets_the_pooled_statistics_of_all_clients(ggeur: dict[str, Any], minimum: int) -> None:
@@ -130,6 +132,8 @@ def factorisations(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return calls
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("ggeur", ALL_UPLOADS, ids=str)
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
 def test_a_run_factorises_each_pooled_covariance_once(
@@ -148,6 +152,8 @@ def test_a_run_factorises_each_pooled_covariance_once(
     assert 0 <= len(factorisations) - by_server - by_clients <= max_checks, factorisations
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("mode", ["centred", "paper"])
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_gossip_peers_share_one_factorisation_per_class(
@@ -158,6 +164,7 @@ def test_gossip_peers_share_one_factorisation_per_class(
     assert len(factorisations) == 10 + 1  # the last one chooses the ridge penalty
 
 
+@pytest.mark.ci
 def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
     """Changing such samples changes nothing that is sent."""
     federation = Federation(experiment({"minimum_count": 8}))
@@ -174,6 +181,7 @@ def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
     assert torch.equal(method.client_update(broadcast, other).rows, rows)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
 def test_clients_train_on_real_and_generated_samples(mode: str) -> None:
     federation = Federation(experiment({"mode": mode, "minimum_count": 1}))
@@ -194,6 +202,7 @@ def test_clients_train_on_real_and_generated_samples(mode: str) -> None:
     assert torch.equal(alone.x[0], augmented.x[1, : alone.longest]), "in any block and round the same samples"
 
 
+@pytest.mark.ci
 def test_cached_samples_equal_newly_generated_ones() -> None:
     federation = Federation(experiment())
     method = federation.method
@@ -225,6 +234,7 @@ def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.
     assert recall.get(0, (), places, lambda: made[2]) is made[2]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path) -> None:
     settings = experiment({"start": start, "minimum_count": 1}, federation={"rounds": 0})
@@ -242,6 +252,7 @@ def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path
     assert resumed.metrics["accuracy"] > 0.8
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_path: Path) -> None:
     """The accuracies are equal to the last test sample."""
@@ -260,6 +271,7 @@ def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_pat
     assert len(set(accuracies)) == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean", "none"])
 def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Path) -> None:
     settings = experiment({"start": start, "minimum_count": 1000}, federation={"rounds": 1}, tracking={"report": True})
@@ -268,6 +280,7 @@ def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Pa
     assert "Nothing was generated: no class reached minimum_count" in (result.folder / "report.html").read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{}, {"aggregation": {"rule": "median"}}], ids=["mean", "median"])
 def test_client_effects_correct_the_pooled_means(tables: dict[str, Any]) -> None:
     data = {"feature_skew": "rotation"}
@@ -299,6 +312,7 @@ def test_noise_on_sums_is_refused_in_gossip() -> None:
         check_federation(experiment({"epsilon": 8.0, "clip": 10.0}, federation={"mode": "gossip"}, data={"clients": 8}))
 
 
+@pytest.mark.ci
 def test_the_rank_is_capped_at_the_number_of_features() -> None:
     whole, beyond = (
         Federation(experiment({"upload": "low_rank", "precision": "float16", "rank": rank})).method
@@ -309,6 +323,7 @@ def test_the_rank_is_capped_at_the_number_of_features() -> None:
     assert size_bytes(beyond.encoding) == size_bytes(whole.encoding)
 
 
+@pytest.mark.ci
 def test_bytes_of_the_setup_exchange_are_counted(tmp_path: Path) -> None:
     result = run(experiment({"upload": "second_moment", "precision": "float16"}), tmp_path / "run")
     first, second, third, _ = read_lines(result.folder / "metrics.jsonl")
@@ -321,6 +336,7 @@ def test_bytes_of_the_setup_exchange_are_counted(tmp_path: Path) -> None:
     assert first["bytes"]["up"] == 8 * 2 * columns
 
 
+@pytest.mark.ci
 def test_normalised_embeddings_have_length_one_everywhere() -> None:
     federation = Federation(experiment({"normalise": True, "minimum_count": 1}))
     method = federation.method
@@ -342,6 +358,7 @@ def test_normalised_embeddings_have_length_one_everywhere() -> None:
 BOUNDED = {"pooling": "bounded", "minimum_count": 1}
 
 
+@pytest.mark.ci
 def test_attackers_corrupt_the_setup_exchange_unless_they_start_later() -> None:
     clients = torch.arange(8)
     attackers = {"attack": "sign_flip", "clients": [3]}
@@ -351,6 +368,7 @@ def test_attackers_corrupt_the_setup_exchange_unless_they_start_later() -> None:
     assert not late.byzantine_among(clients, 0).any()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "ggeur", [{}, {"precision": "float16"}, {"upload": "low_rank", "precision": "float32"}], ids=str
 )
@@ -364,6 +382,7 @@ def test_an_attack_a_hundred_times_too_large_stays_out_of_a_bounded_pool(ggeur: 
     assert bounded_error < 0.5 * plain_error
 
 
+@pytest.mark.ci
 def test_a_bounded_prototype_is_no_longer_than_others() -> None:
     """A prototype matters because every other client generates samples around it."""
     attack = {"attack": {"name": "scaling", "scale": 100.0}, "clients": [3]}
@@ -377,7 +396,8 @@ def test_a_bounded_prototype_is_no_longer_than_others() -> None:
     assert lengths["bounded"] <= 3.5
 
 
-@pytest.mark.parametrize("attack", quick(registry.members("attack"), "alie", "forged", "garbage", "label_flip"))
+@pytest.mark.ci
+@pytest.mark.parametrize("attack", in_ci(registry.members("attack"), "alie", "forged", "garbage", "label_flip"))
 def test_a_run_completes_under_every_attack_on_the_setup_exchange(attack: str, tmp_path: Path) -> None:
     """This holds for summed statistics and for the bounded pool."""
     for name, ggeur in {"sum": {}, "gather": BOUNDED}.items():
@@ -390,6 +410,7 @@ def test_a_run_completes_under_every_attack_on_the_setup_exchange(attack: str, t
 # Gossip.
 
 
+@pytest.mark.ci
 def test_statistics_are_flooded_in_gossip(tmp_path: Path) -> None:
     """Every peer's row crosses every edge of the ring in both directions: 8 x 16 messages; then all know the same."""
     ring = {"federation": {"rounds": 2, "mode": "gossip"}, "gossip": {"topology": "ring"}}
@@ -419,6 +440,7 @@ def read_report_items(folder: Path) -> dict[str, dict[str, Any]]:
     return {line["name"]: line for line in lines}
 
 
+@pytest.mark.ci
 def test_a_report_shows_what_was_generated(tmp_path: Path) -> None:
     """It has counts, distances, bytes and figures, also inside another wrapper, and is rebuilt from the folder."""
     wrappers = [{"name": "ggeur", "target": 30, "minimum_count": 1}, "worker_momentum"]
@@ -446,6 +468,7 @@ def test_a_report_shows_what_was_generated(tmp_path: Path) -> None:
     assert write_report(folder).read_text() == page
 
 
+@pytest.mark.ci
 def test_the_report_of_a_gossip_run_says_that_statistics_are_flooded(tmp_path: Path) -> None:
     ring = {"federation": {"rounds": 1, "mode": "gossip"}, "gossip": {"topology": "ring"}}
     page = (run(experiment(**ring, tracking={"report": True}), tmp_path / "run").folder / "report.html").read_text()
@@ -453,8 +476,8 @@ def test_the_report_of_a_gossip_run_says_that_statistics_are_flooded(tmp_path: P
     assert "Every client sent" not in page
 
 
-@pytest.mark.extra
-@pytest.mark.data("office_caltech10/mobilenetv1_pw12.npz")
+@pytest.mark.ci
+@pytest.mark.needs(data=["office_caltech10/mobilenetv1_pw12.npz"])
 def test_shapes_are_compared_between_domains_where_there_are_some(data_dir: Path, tmp_path: Path) -> None:
     """Eight clients of four domains; classes have names in the pictures."""
     office = {"dataset": "office_caltech10", "partition": "domains", "clients": 8}
@@ -469,6 +492,7 @@ def test_shapes_are_compared_between_domains_where_there_are_some(data_dir: Path
     assert "different domains agree" in (folder / "report.html").read_text()
 
 
+@pytest.mark.ci
 def test_settings_that_do_not_fit_are_explained() -> None:
     with pytest.raises(
         SettingError,
@@ -481,6 +505,7 @@ def test_settings_that_do_not_fit_are_explained() -> None:
         check_federation(experiment(training={"wrappers": []}, federation={"rounds": 0}))
 
 
+@pytest.mark.ci
 def test_attacks_get_a_reference_of_zeros_in_the_setup_exchange(registered: Callable[..., Any], tmp_path: Path) -> None:
     """In every exchange, the reference has the size of a row."""
     seen: list[tuple[int, int, bool]] = []
@@ -505,22 +530,22 @@ def test_attacks_get_a_reference_of_zeros_in_the_setup_exchange(registered: Call
     assert set(seen) == {(-1, 0, False), (0, 0, True)}
 
 
-@pytest.mark.slow
-@pytest.mark.data("office_caltech10/mobilenetv1_pw12.npz")
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.needs(data=["office_caltech10/mobilenetv1_pw12.npz"])
 def test_the_tiny_benchmark_prints_a_table(data_dir: Path) -> None:
     done = forked.module("benchmarks.ggeur", ["--tiny", "office.1"], ROOT)
     assert done.returncode == 0, done.stderr
     assert "| reimplemented GGEUR |" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_tiny_benchmark_of_domains_prints_a_table() -> None:
     done = forked.module("benchmarks.ggeur_domains", ["--tiny"], ROOT)
     assert done.returncode == 0, done.stderr
     assert "| centralised, same samples |" in done.stdout
 
 
+@pytest.mark.ci
 def test_the_report_generates_the_samples_of_the_first_clients_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -530,6 +555,8 @@ def test_the_report_generates_the_samples_of_the_first_clients_only(
     assert "Of the first 3 of 8 clients, " in (folder / "report.html").read_text()
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("upload", ["packed", "low_rank", "second_moment"])
 @pytest.mark.parametrize("precision", ["float64", "float16"])
 @pytest.mark.parametrize("start", ["ridge", "lda"])
@@ -550,7 +577,6 @@ def test_the_bound_is_said_to_have_no_effect_only_without_a_robust_rule(aggregat
     assert any("bound = 5.0 has no effect" in note for note in notes) == is_noted
 
 
-@pytest.mark.quick
 def test_a_class_is_sent_from_exactly_the_minimum_count():
     exchange = Federation(experiment({"minimum_count": 3})).method.exchange
     labels = torch.tensor([0, 0, 1, 1, 1, 2, 2, 2, 2])

@@ -47,6 +47,7 @@ def pool(parts):
     return counts.sum(), np.average(means, 0, counts), np.average(covariances, 0, counts) + between
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "covariances", "atol"),
     [
@@ -62,6 +63,7 @@ def test_the_geometry_is_that_of_the_classes_that_reach_the_minimum_count(option
     assert_close(covariances_of(state), covariances, atol)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("mode", "power"), [("centred", 1), ("paper", 2)])
 def test_clients_and_server_keep_rank_axes_and_level_the_other_eigenvalues(mode, power, state_with):
     def truncate(covariance):
@@ -74,6 +76,7 @@ def test_clients_and_server_keep_rank_axes_and_level_the_other_eigenvalues(mode,
         assert_close(found, np.linalg.matrix_power(truncate(pool(parts)[2]), power))
 
 
+@pytest.mark.ci
 def test_the_bound_limits_counts_norms_and_variances_by_their_lower_medians(state_with):
     def median(values):
         return np.quantile(values, 0.5, method="lower")
@@ -100,6 +103,7 @@ def test_the_bound_limits_counts_norms_and_variances_by_their_lower_medians(stat
     assert_close(covariances_of(state), covariances)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("balanced", [False, True])
 def test_the_ridge_head_follows_its_penalty_and_sharpness(balanced, state_with):
     sample_weights = 1 / COUNTS[Y] if balanced else np.ones(len(Y))
@@ -111,6 +115,7 @@ def test_the_ridge_head_follows_its_penalty_and_sharpness(balanced, state_with):
     assert_head(state, 2.5 * weight, 2.5 * (mean[4:] - weight @ mean[:4]))
 
 
+@pytest.mark.ci
 def test_the_lda_head_follows_its_shrinkage(state_with):
     weight = MEANS @ np.linalg.inv(WITHIN + 0.7 * WITHIN.trace() / 4 * np.eye(4))
     assert_head(state_with(start="lda", shrinkage=0.7), weight, np.log(COUNTS) - (weight * MEANS).sum(1) / 2)
@@ -126,6 +131,7 @@ def test_a_private_head_adds_twice_the_spectral_norm_of_the_noise_to_the_scatter
     assert_close(method.fit_head(statistics_of(X, Y, 3).with_shared()).weight, expected)
 
 
+@pytest.mark.ci
 def test_the_nearest_mean_head_has_the_means_of_the_normalised_samples(state_with):
     units = X / np.linalg.norm(X, axis=1, keepdims=True)
     means = np.array([units[label == Y].mean(0) for label in range(3)])
@@ -141,6 +147,7 @@ def augment(federation, state, client):
     return [each.numpy() for each in block.samples.take(block.samples.index[0])]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
 def test_the_target_and_the_prototypes_decide_the_centres_of_new_samples(mode, state_with):
     options = {"mode": mode, "target": [7, 4, 7], "prototypes": 2}
@@ -155,6 +162,7 @@ def test_the_target_and_the_prototypes_decide_the_centres_of_new_samples(mode, s
         assert_close(found_x[found_y == label], [*x[y == label], *fillers[label], *np.repeat(prototypes, 2, axis=0)])
 
 
+@pytest.mark.ci
 def test_each_client_draws_other_samples_with_the_pooled_covariance(state_with):
     options = {"target": 10_000, "upload": "low_rank", "rank": 2}
     state = state_with(**options)
@@ -167,6 +175,7 @@ def test_each_client_draws_other_samples_with_the_pooled_covariance(state_with):
     assert not np.allclose(x[y == 2], other_x[other_y == 2]), "neither client has real samples of class 2"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("rounds", "copies"), [(0, 0), (1, 2)])
 def test_the_memory_plan_has_the_generated_samples_and_their_padded_copy(rounds, copies):
     experiment = ggeur_experiment(target=1000, mode="centred").replace(federation={"rounds": rounds, "cohort": 1.0})

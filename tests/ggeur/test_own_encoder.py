@@ -66,6 +66,8 @@ FORMS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["class"])
 @pytest.mark.parametrize("form", FORMS)
 def test_the_model_maps_raw_inputs_to_the_reported_scores(form, tmp_path):
     result = completed(ggeur(FORMS[form], standardise=form == "class"), tmp_path / "run")
@@ -76,6 +78,7 @@ def test_the_model_maps_raw_inputs_to_the_reported_scores(form, tmp_path):
     torch.testing.assert_close(torch.tensor(result.predict(x).probabilities), model(x).softmax(1))
 
 
+@pytest.mark.ci
 def test_an_encoder_gets_the_bytes_of_the_data_set(tmp_path):
     clients, test = batches((3, 4))
     *clients, test = [((127 * x + 128).byte(), y) for x, y in (*clients, test)]
@@ -83,6 +86,7 @@ def test_an_encoder_gets_the_bytes_of_the_data_set(tmp_path):
     assert_scores_as_reported(result.model(), *test, result)
 
 
+@pytest.mark.ci
 def test_the_head_of_encoded_takes_unscaled_embeddings(tmp_path):
     clients, test = batches((4,))
     encoder = Encoder()
@@ -92,6 +96,7 @@ def test_the_head_of_encoded_takes_unscaled_embeddings(tmp_path):
     assert_scores_as_reported(result.model(), encoder(test[0]), test[1], result)
 
 
+@pytest.mark.ci
 def test_an_encoder_that_comes_back_changed_degrades_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(EncodedInputReader, "module", lambda self, folder: Encoder())
     result = fedgen.run(ggeur(Encoder()), tmp_path / "run")
@@ -99,6 +104,7 @@ def test_an_encoder_that_comes_back_changed_degrades_the_run(tmp_path, monkeypat
     assert "result.model()" in result.message
 
 
+@pytest.mark.ci
 def test_the_cache_is_used_until_a_variable_of_the_encoder_changes(cache, monkeypatch):
     first = read_dataset(ggeur(Encoder)).x
     read_dataset(ggeur(Encoder))
@@ -134,8 +140,8 @@ def test_an_encoder_that_does_not_fit_is_refused(encoder, fact):
         read_dataset(ggeur(encoder))
 
 
-@pytest.mark.extra
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("kind", ["CLIP", "Siglip"])
 def test_an_encoder_of_images_and_texts_takes_smaller_images(kind):
     transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
@@ -147,6 +153,7 @@ def test_an_encoder_of_images_and_texts_takes_smaller_images(kind):
     assert encoder(torch.rand(2, 3, 8, 8)).dim() == 2
 
 
+@pytest.mark.ci
 def test_frozen_layers_in_the_model_point_to_the_encoder(tmp_path):
     experiment = ggeur(None, model=nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, CLASSES)))
     with_start = experiment.replace(training={"wrappers": [{"name": "ggeur", "start": "ridge"}]})
@@ -168,6 +175,7 @@ def test_layers_without_weights_that_spoil_the_head_are_noted(first, last, is_no
     assert ("data.encoder" in " ".join(federation.method.notes())) == is_noted
 
 
+@pytest.mark.ci
 def test_a_frozen_parameter_that_leaves_the_predictions_unchanged_is_accepted(tmp_path):
     class WithTemperature(nn.Linear):
         def __init__(self):
@@ -180,6 +188,7 @@ def test_a_frozen_parameter_that_leaves_the_predictions_unchanged_is_accepted(tm
     assert "data.encoder" not in notes_of(completed(ggeur(None, model=WithTemperature), tmp_path / "run"))
 
 
+@pytest.mark.ci
 def test_like_cannot_replace_the_encoder_and_says_what_can(tmp_path, monkeypatch):
     folder = completed(ggeur(Encoder(), model=nn.Linear(5, CLASSES)), tmp_path / "run").folder
     monkeypatch.setattr(objects, "_HELD", WeakSet())  # as in another process

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from missing_extras import NEEDS_CUDA
+from needs import NEEDS_CUDA
 
 collect_ignore_glob = ["emulator"]
 
@@ -24,9 +24,10 @@ def pytest_make_collect_report(collector):
     return pytest.CollectReport(collector.nodeid, "skipped", (str(Path(__file__).parent), None, NEEDS_CUDA), [])
 
 
-def pytest_itemcollected(item):
-    if item.path.is_relative_to(Path(__file__).parent):
-        item.add_marker("gpu")
+def pytest_collectstart(collector):
+    if collector.path == Path(__file__).parent:
+        collector.add_marker(pytest.mark.needs("gpu"))
+        collector.add_marker("ci")
 
 
 @pytest.fixture(autouse=True)

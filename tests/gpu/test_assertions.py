@@ -48,6 +48,7 @@ class Standardising(nn.Module):
         return self.head(x / x.std(self.dim, keepdim=True)).sigmoid()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "privacy"),
     [(LastToken, {}), (IdsFromOne, {}), (IdsFromOne, {"unit": "sample", "epsilon": 8.0})],
@@ -62,6 +63,7 @@ def test_a_model_that_rejects_zeros_trains_in_lockstep(model, privacy, run_in):
         assert result.metrics["loss"] == pytest.approx(on_cpu.metrics["loss"], rel=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*degrees of freedom")
 @pytest.mark.parametrize("dim", [0, 1])
 def test_no_invented_input_gives_nan_to_binary_cross_entropy(dim, run_in):
@@ -79,6 +81,7 @@ class NextToken(nn.Module):
         return self.embedding(x - 1)
 
 
+@pytest.mark.ci
 def test_the_trial_of_causality_uses_only_tokens_of_the_data(run_in):
     text = TOKENS.clone()
     text[:, -2] = 19
@@ -111,13 +114,14 @@ except fedgen.RunFailed:
 RAY = {"backend": "ray", "workers": 1}
 
 
+@pytest.mark.ci
 @needs_emulator
 @pytest.mark.parametrize(
     ("runtime", "state", "repetitions"),
     [
         pytest.param({"backend": "serial"}, "failed", 0, id="serial"),
-        pytest.param(RAY, "degraded", 1, id="ray", marks=pytest.mark.slow),
-        pytest.param(RAY | {"transport": "collective"}, "failed", 1, id="collective", marks=pytest.mark.slow),
+        pytest.param(RAY, "degraded", 1, id="ray", marks=pytest.mark.release),
+        pytest.param(RAY | {"transport": "collective"}, "failed", 1, id="collective", marks=pytest.mark.release),
     ],
 )
 def test_after_an_assertion_the_run_writes_its_result_and_names_the_cause(runtime, state, repetitions, tmp_path):

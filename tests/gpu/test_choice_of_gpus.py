@@ -12,6 +12,7 @@ import fedgen
 pytestmark = needs_two_gpus
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("current", "device"), [(1, "cuda"), (1, "auto"), (1, torch.device("cuda")), (0, "cuda:1"), (0, torch.device(1))]
 )
@@ -29,6 +30,7 @@ def test_a_run_leaves_the_other_gpu_alone(current, device, run_in):
     assert torch.cuda.memory_stats(0).get("allocation.all.allocated", 0) == before
 
 
+@pytest.mark.ci
 def test_runs_on_one_gpu_after_the_other_capture_their_own_streams(run_in, monkeypatch):
     """torch's default stream for captures belongs to the GPU that needed it first."""
     captured = []
@@ -48,6 +50,7 @@ def test_runs_on_one_gpu_after_the_other_capture_their_own_streams(run_in, monke
     assert len(hashes) == 1
 
 
+@pytest.mark.ci
 def test_a_gpu_that_does_not_exist_is_refused(run_in):
     with pytest.raises(fedgen.SettingError, match="cuda:99"):
         run_in(custom("cuda:99"))
@@ -78,8 +81,9 @@ STUDIES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
-    "kind", ["sweep", *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("sweep_of_two_at_once", "stress"))]
+    "kind", ["sweep", *(pytest.param(kind, marks=pytest.mark.release) for kind in ("sweep_of_two_at_once", "stress"))]
 )
 def test_each_process_of_a_study_has_its_own_gpu(kind, tiny, user_module, tmp_path):
     user_module("recording_gpus", RECORDING)
@@ -94,7 +98,7 @@ def test_each_process_of_a_study_has_its_own_gpu(kind, tiny, user_module, tmp_pa
     assert len({gpu for [gpu] in used.values()}) >= 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_process_backend_gives_the_hash_of_one_process_or_is_refused(tiny, run_in):
     training = {"device": "cuda", "block": 2}
     serial = run_in(tiny(training=training), "serial")

@@ -133,6 +133,7 @@ def on_one_gpu(tmp_path_factory):
     return run
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("transport", ["collective", "object_store"])
 @pytest.mark.parametrize("method", METHODS)
 def test_a_method_gives_the_result_and_the_report_of_one_gpu(method, transport, on_one_gpu, on_head, tmp_path):
@@ -148,8 +149,9 @@ def test_a_method_gives_the_result_and_the_report_of_one_gpu(method, transport, 
         torch.testing.assert_close(saved, expected, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
-    "method", [name if name == "flag" else pytest.param(name, marks=pytest.mark.slow) for name in METHODS]
+    "method", [name if name == "flag" else pytest.param(name, marks=pytest.mark.release) for name in METHODS]
 )
 def test_the_object_store_gives_one_hash_with_one_node_and_two(method, on_head, tmp_path):
     two, one = (on_head(run_function(method, tmp_path / str(workers), workers=workers)) for workers in (2, 1))
@@ -204,6 +206,10 @@ def model_function_with_cuda():
     return {"model": {"name": lambda: net().cuda()}}
 
 
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=["keeping_bfloat16-object_store", "server_with_cuda-object_store", "server_with_cuda-collective"]
+)
 @pytest.mark.parametrize(
     ("tables", "transport"),
     [
@@ -221,6 +227,8 @@ def test_custom_code_gives_the_loss_of_one_gpu(tables, transport, on_head, run_i
     assert loss_on_cluster(on_head, tmp_path, tables, transport) == pytest.approx(alone, abs=1e-4)
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["fit"])
 @pytest.mark.parametrize("hook", ["fit", "compute_loss"])
 def test_the_device_variable_of_the_head_works_or_is_explained(hook, on_head, tmp_path):
     def tables():
@@ -238,6 +246,7 @@ def test_the_device_variable_of_the_head_works_or_is_explained(hook, on_head, tm
     assert isinstance(outcome, float) or ".device" in outcome
 
 
+@pytest.mark.release
 def test_the_head_passes_no_data_set_through_the_model(on_head, tmp_path):
     def tables():
         class Counting(nn.Linear):
@@ -264,19 +273,22 @@ def files(tmp_path_factory, on_head):
     return save_files(tmp_path_factory.mktemp("models"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
-    "feature", [name if name == "custom_encoder" else pytest.param(name, marks=pytest.mark.slow) for name in FEATURES]
+    "feature",
+    [name if name == "custom_encoder" else pytest.param(name, marks=pytest.mark.release) for name in FEATURES],
 )
 def test_a_cpu_gets_no_more_samples_in_a_larger_run(feature, files, on_head, tmp_path):
     on_head(partial(check_cpu_passes, feature, files, tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("form", LARGE_MODELS)
 def test_a_gpu_holds_a_pretrained_model_once(form, files, on_head, tmp_path):
     on_head(partial(check_gpu_memory, form, files, tmp_path))
 
 
+@pytest.mark.ci
 def test_a_nondeterministic_rule_gets_a_clear_note(on_head, tmp_path):
     def tables():
         return {"aggregation": {"rule": lambda updates, f: updates.mean(0) + 0 * updates.histc(4).sum()}}
@@ -287,6 +299,7 @@ def test_a_nondeterministic_rule_gets_a_clear_note(on_head, tmp_path):
     assert "failed" not in note
 
 
+@pytest.mark.ci
 def test_a_kept_worker_forgets_the_notes_of_a_failed_run(on_head, tmp_path):
     def failing():
         def fit(model, loader, context):

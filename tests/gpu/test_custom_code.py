@@ -178,6 +178,7 @@ def rule_selects_clients_by_a_mask(device):
     return {"aggregation": {"rule": rule}}
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*running without CUDA graph capture")
 @pytest.mark.parametrize("name", CASES)
 def test_the_gpu_gives_the_loss_of_the_cpu(name, run_in):
@@ -185,6 +186,7 @@ def test_the_gpu_gives_the_loss_of_the_cpu(name, run_in):
     assert gpu.metrics["loss"] == pytest.approx(cpu.metrics["loss"], abs=1e-4)
 
 
+@pytest.mark.ci
 def test_fit_may_use_the_gpu_in_a_run_on_the_cpu(run_in):
     def fit_on(device):
         return {"fit": lambda model, loader, context: train(model.to(device), loader, context)}
@@ -193,6 +195,7 @@ def test_fit_may_use_the_gpu_in_a_run_on_the_cpu(run_in):
     assert gpu.metrics["loss"] == pytest.approx(cpu.metrics["loss"], abs=1e-4)
 
 
+@pytest.mark.ci
 def test_outputs_and_targets_may_be_on_different_devices(run_in):
     def compute_loss(model, batch):
         outputs = model(batch[0])
@@ -202,6 +205,7 @@ def test_outputs_and_targets_may_be_on_different_devices(run_in):
     assert gpu.metrics["accuracy"] == pytest.approx(cpu.metrics["accuracy"])
 
 
+@pytest.mark.ci
 def test_an_error_about_two_devices_names_the_fix(run_in):
     def fit(model, loader, context):
         model(torch.zeros(1, 8))
@@ -210,6 +214,7 @@ def test_an_error_about_two_devices_names_the_fix(run_in):
         run_in(custom(training={"fit": fit}))
 
 
+@pytest.mark.ci
 def test_the_trial_costs_a_few_batches(tiny, run_in):
     samples = []
 
@@ -223,6 +228,8 @@ def test_the_trial_costs_a_few_batches(tiny, run_in):
     assert sum(samples) <= 12 * 256
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["True"])
 @needs_emulator
 @pytest.mark.parametrize("has_compute_loss", [False, True])
 def test_a_step_of_a_torch_optimizer_waits_no_more_than_a_plain_loop(has_compute_loss, run_in):
@@ -245,17 +252,20 @@ def test_a_step_of_a_torch_optimizer_waits_no_more_than_a_plain_loop(has_compute
     assert (waits(12, "long") - waits(4, "short")) / 8 <= 2
 
 
+@pytest.mark.ci
 def test_a_module_on_the_gpu_gets_a_note_in_a_run_on_the_cpu(tiny, run_in):
     result = run_in(tiny(model={"name": nn.Sequential(nn.Flatten(), nn.Linear(64, 10)).cuda()}))
     assert sum("training.device" in note for note in notes(result)) == 1
 
 
+@pytest.mark.ci
 @needs_emulator
 def test_bfloat16_leaves_the_loss_in_float32_on_both_devices(run_in):
     cpu, gpu = (run_in(custom(device, training={"precision": "bf16"}), device) for device in ("cpu", "cuda"))
     assert gpu.metrics["train_loss"] == pytest.approx(cpu.metrics["train_loss"], abs=2e-4)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("brief_features")
 def test_private_fedsyn_agrees_with_the_cpu_at_one_block_size(tiny, run_in):
     """The repeatable random numbers of DP-SGD depend on the blocks, and "auto" chooses larger ones for a GPU."""

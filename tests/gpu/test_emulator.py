@@ -30,6 +30,7 @@ fails_in_fork(torch.ones(1, requires_grad=True).sum().backward, "autograd's thre
 """
 
 
+@pytest.mark.ci
 def test_forks_lose_cuda_and_autograd(tmp_path):
     python(tmp_path, "-c", FORKS)
 
@@ -49,6 +50,7 @@ def convolutional():
     return nn.Sequential(*layers, nn.Upsample(scale_factor=2), nn.Flatten(), nn.Linear(144, 8))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("build", [convolutional, Sequences])
 def test_training_agrees_with_the_cpu(build, fused):
@@ -86,12 +88,14 @@ OPERATIONS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_values_are_those_of_the_cpu(name):
     x = torch.randn(7, 7, generator=torch.Generator().manual_seed(0))
     torch.testing.assert_close(OPERATIONS[name](x.cuda()).cpu(), OPERATIONS[name](x))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("operation", "text"),
     [
@@ -109,6 +113,7 @@ def test_errors_are_those_of_cuda(operation, text):
         operation(torch.ones(2, 2, device="cuda"))
 
 
+@pytest.mark.ci
 def test_a_nondeterministic_kernel_is_refused(request):
     before = torch.are_deterministic_algorithms_enabled()
     request.addfinalizer(lambda: torch.use_deterministic_algorithms(before))
@@ -118,6 +123,7 @@ def test_a_nondeterministic_kernel_is_refused(request):
         pooled.sum().backward()
 
 
+@pytest.mark.ci
 def test_only_reading_a_value_waits():
     from emulated_kernels import counters
 
@@ -129,6 +135,7 @@ def test_only_reading_a_value_waits():
     assert counters()["waits"] == before + 1
 
 
+@pytest.mark.ci
 def test_random_numbers_follow_the_seed():
     draws = []
     for _ in range(2):
@@ -138,6 +145,7 @@ def test_random_numbers_follow_the_seed():
     assert not draws[0][0].equal(draws[0][1])
 
 
+@pytest.mark.ci
 def test_mixed_precision_trains():
     model, scaler = nn.Linear(4, 3).cuda(), torch.amp.GradScaler(init_scale=8)
     optimizer, before = torch.optim.SGD(model.parameters(), 0.1), model.weight.clone()
@@ -150,6 +158,7 @@ def test_mixed_precision_trains():
     assert not model.weight.equal(before)
 
 
+@pytest.mark.ci
 def test_a_graph_replays_its_kernels():
     x, graph = torch.zeros(3, device="cuda"), torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph, stream=torch.cuda.Stream()):
@@ -159,6 +168,7 @@ def test_a_graph_replays_its_kernels():
     assert y.tolist() == [4, 4, 4]
 
 
+@pytest.mark.ci
 def test_a_capture_runs_no_kernel():
     x, graph = torch.zeros(3, device="cuda"), torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph, stream=torch.cuda.Stream()):
@@ -168,6 +178,7 @@ def test_a_capture_runs_no_kernel():
     assert x.tolist() == [1, 1, 1]
 
 
+@pytest.mark.ci
 def test_a_replay_draws_the_numbers_of_ordinary_kernels():
     x, graph = torch.ones(50, device="cuda"), torch.cuda.CUDAGraph()
 
@@ -186,6 +197,7 @@ def test_a_replay_draws_the_numbers_of_ordinary_kernels():
     assert not first.equal(drawn)
 
 
+@pytest.mark.ci
 def test_a_wait_ruins_a_capture():
     x, stream = torch.zeros(3, device="cuda"), torch.cuda.current_stream()
     capture = torch.cuda.graph(torch.cuda.CUDAGraph(), stream=torch.cuda.Stream())
@@ -194,6 +206,7 @@ def test_a_wait_ruins_a_capture():
     torch.cuda.set_stream(stream)  # torch stays on the stream of a capture that has failed
 
 
+@pytest.mark.ci
 def test_tensors_can_be_saved_and_pinned():
     torch.save(torch.arange(3).cuda(), file := io.BytesIO())
     file.seek(0)

@@ -30,7 +30,7 @@ ARCHIVES = {"cifar10_jpeg": 100, "cifar100_jpeg": 100, "pacs": 20}
 TEXTS = {"banking77/*.csv": 16, "gsm8k/*.gz": 200, "sst2/sentence/*.gz": 20, "sst2/glue_phrase/*.gz": 50}
 """Files of texts -> one in how many lines is kept."""
 WHOLE = ("mnist", "office_caltech10", "usps")
-needs_data = pytest.mark.data(*ARCHIVES, *WHOLE, "adult", "banking77", "gsm8k", "sst2")
+needs_data = pytest.mark.needs(data=[*ARCHIVES, *WHOLE, "adult", "banking77", "gsm8k", "sst2"])
 
 
 @pytest.fixture(autouse=True)
@@ -183,10 +183,11 @@ FILES = [
 ]
 
 
+@pytest.mark.ci
 @needs_data
 @pytest.mark.usefixtures("one_gpu", "brief_features", "empty_pdfs")
 @pytest.mark.parametrize(
-    "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.slow) for name in FILES]
+    "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.release) for name in FILES]
 )
 def test_an_experiment_file_completes(name, data_dir, small_data, tmp_path, monkeypatch):
     if name == "ggeur-pictures":
@@ -194,6 +195,7 @@ def test_an_experiment_file_completes(name, data_dir, small_data, tmp_path, monk
     run_file(EXAMPLES / f"{name}.toml", data_dir, small_data, tmp_path)
 
 
+@pytest.mark.release
 @needs_data
 @needs_two_gpus
 @pytest.mark.usefixtures("empty_pdfs")
@@ -226,26 +228,29 @@ def cut_programs(one_gpu, monkeypatch, tmp_path):
         assert_trained_on_gpu(folder)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("cut_programs", "empty_pdfs")
 def test_the_programs_of_the_readme_complete():
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     exec("\n".join(blocks), {"__name__": "__main__"})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("cut_programs", "empty_pdfs")
 def test_the_notebook_completes():
     cells = json.loads((EXAMPLES / "notebook.ipynb").read_text())["cells"]
     exec("\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"), {"__name__": "__main__"})
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["own_gan"])
 @pytest.mark.usefixtures("cut_programs", "brief_features")
 @pytest.mark.parametrize("name", ["own_gan", "own_module", "python_api", "regression"])
 def test_a_script_completes(name, monkeypatch):
     run_script(EXAMPLES / f"{name}.py", monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("one_gpu", "brief_features")
 def test_the_example_of_the_five_methods_completes(tmp_path, monkeypatch):
     settings = "--set", "training.device=auto", "--set", "federation.rounds=2"
@@ -256,7 +261,7 @@ def test_the_example_of_the_five_methods_completes(tmp_path, monkeypatch):
         assert_trained_on_gpu(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("one_gpu", "empty_pdfs")
 def test_the_stress_test_of_the_custom_attacks_completes(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)

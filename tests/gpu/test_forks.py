@@ -53,14 +53,15 @@ CASES = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "case",
     [
         "sweep_with_auto",
-        pytest.param("cpu_workers", marks=pytest.mark.slow),
-        pytest.param("cpu_sweep_after_backward", marks=pytest.mark.slow),
-        pytest.param("cpu_workers_after_backward", marks=pytest.mark.slow),
-        pytest.param("gpu_sweep_after_own_query", marks=pytest.mark.slow),
+        pytest.param("cpu_workers", marks=pytest.mark.release),
+        pytest.param("cpu_sweep_after_backward", marks=pytest.mark.release),
+        pytest.param("cpu_workers_after_backward", marks=pytest.mark.release),
+        pytest.param("gpu_sweep_after_own_query", marks=pytest.mark.release),
     ],
 )
 def test_a_script_completes(case, tmp_path):
@@ -77,7 +78,8 @@ tracking = { report = false }
 """
 
 
-@pytest.mark.data("mnist/mnist.npz")
+@pytest.mark.release
+@pytest.mark.needs(data=["mnist/mnist.npz"])
 def test_the_default_runtime_keeps_all_clients_of_a_cnn_on_the_cpu(data_dir, tmp_path):
     """Its workers start during a round, after the coordinator has trained. Lost clients would give exit code 3."""
     (tmp_path / "cnn.toml").write_text(CNN)
@@ -99,6 +101,7 @@ QUICK_START = """
 """
 
 
+@pytest.mark.release
 def test_workers_on_the_cpu_are_forks_also_after_backward_passes(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT.rstrip(" ") + QUICK_START)
     python(tmp_path, "script.py")

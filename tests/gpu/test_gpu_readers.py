@@ -44,6 +44,7 @@ def experiment(folder, count, device="cpu", data=(), training=(), **runtime):
 CUSTOM = {"compute_loss": compute_loss}
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("one_gpu")
 @pytest.mark.parametrize(
     "tables", [{}, {"training": CUSTOM}, {"training": CUSTOM, "data": {"collate": collate_on_gpu}}]
@@ -57,6 +58,7 @@ def test_readers_give_pinned_batches_for_the_same_result(tables, tmp_path, run_i
     assert all(pinned)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("one_gpu")
 @pytest.mark.parametrize(("count", "note"), [("auto", "holds GPU tensors"), (1, "failed 3 times")])
 def test_a_data_set_of_gpu_tensors_is_read_in_the_training_process(count, note, tmp_path, run_in, monkeypatch):
@@ -71,8 +73,8 @@ def test_a_data_set_of_gpu_tensors_is_read_in_the_training_process(count, note, 
     assert (tmp_path / "read").exists() == (count == 1)
 
 
+@pytest.mark.release
 @needs_two_gpus
-@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["object_store", "collective"])
 @pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_ray_workers_on_gpus_have_readers(transport, tmp_path, run_in):

@@ -136,9 +136,10 @@ RECORDED = {
 
 def in_ci(cases, number):
     """Return the names of the cases, of which all but the first few are slow."""
-    return [pytest.param(name, marks=[pytest.mark.slow] * (place >= number)) for place, name in enumerate(cases)]
+    return [pytest.param(name, marks=[pytest.mark.release] * (place >= number)) for place, name in enumerate(cases)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", in_ci(RECORDED, 7))
 def test_graphs_change_no_bit(case, run, passes, monkeypatch):
     recorded = run(**RECORDED[case])
@@ -150,6 +151,7 @@ def test_graphs_change_no_bit(case, run, passes, monkeypatch):
     assert (recorded.sha256, recorded.metrics) == (ordinary.sha256, ordinary.metrics)
 
 
+@pytest.mark.ci
 def test_a_resumed_run_has_the_same_hash(run):
     whole = run(model={"name": normalised})
     part = run(model={"name": normalised}, federation={"rounds": 1})
@@ -220,6 +222,7 @@ VARYING = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", in_ci(VARYING, 5))
 def test_a_step_whose_python_varies_gives_the_weights_of_the_cpu(case, run):
     tables, reason = VARYING[case]
@@ -279,6 +282,7 @@ def hooked():
     return module
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables", [{"training": {"compute_loss": logging_loss}}, {"model": {"name": hooked}}], ids=["loss", "hook"]
 )
@@ -291,6 +295,7 @@ def test_code_with_side_effects_runs_as_often_as_without_graphs(tables, run, mon
     assert calls[True] >= 48
 
 
+@pytest.mark.ci
 def test_a_write_to_an_outside_tensor_happens_once(run):
     total = torch.zeros((), device="cuda")
 
@@ -312,6 +317,7 @@ def with_adaptive_pool():
     return nn.Sequential(nn.Linear(8, 16), *pool, nn.Linear(9, 2))
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*does not have a deterministic implementation")
 def test_a_model_without_deterministic_kernels_has_graphs(run, passes):
     result = run(model={"name": with_adaptive_pool})
@@ -320,17 +326,20 @@ def test_a_model_without_deterministic_kernels_has_graphs(run, passes):
     assert passes["replayed"] > 40
 
 
+@pytest.mark.ci
 def test_an_own_loop_is_named_once(run):
     [note] = graph_notes(run(training={"fit": train}))
     assert "training.fit" in note
 
 
+@pytest.mark.ci
 def test_debug_mode_uses_no_graphs(tmp_path, passes):
     experiment = custom(model={"name": normalised}, training={"batch_size": 4})
     completed(fedgen.run(experiment, tmp_path / "run", progress=False, debug=True))
     assert passes["ordinary"] > passes["replayed"] == 0
 
 
+@pytest.mark.ci
 def test_a_failed_capture_leaves_the_gpu_usable():
     def compute(x):
         if torch.cuda.is_current_stream_capturing():
@@ -352,6 +361,7 @@ def test_a_failed_capture_leaves_the_gpu_usable():
     assert "capture has failed" in note
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("phase", ["a task", "aggregation"])
 def test_graphs_give_way_when_memory_is_short(phase, run, passes, monkeypatch):
     """The run keeps its blocks, and so its hash."""
@@ -371,7 +381,7 @@ def test_graphs_give_way_when_memory_is_short(phase, run, passes, monkeypatch):
     assert "too little memory" in graph_notes(result)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unequal_peers_keep_their_graphs_in_gossip(run, passes):
     x = torch.randn(400, 8, generator=torch.Generator().manual_seed(0))
     *peers, test = (TensorDataset(each, (each.sum(1) > 0).long()) for each in x[:356].split([*range(5, 45, 3), 13]))
@@ -396,6 +406,7 @@ class Counts(fedgen.Observer):
         self.by_round.append(np.array([counters()[name] for name in ("launches", "waits")]))
 
 
+@pytest.mark.ci
 @needs_emulator
 @pytest.mark.parametrize(
     "tables",

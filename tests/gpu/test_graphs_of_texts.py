@@ -13,7 +13,7 @@ from torch import nn
 import fedgen
 from fedgen.training.graphs import capture
 
-pytestmark = [pytest.mark.usefixtures("one_gpu"), pytest.mark.transformers]
+pytestmark = [pytest.mark.usefixtures("one_gpu"), pytest.mark.needs("hub")]
 
 SIZES = {"vocab_size": 50, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
 NO_DROPOUT = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
@@ -74,9 +74,10 @@ def weights(result):
 
 
 SPSA = {"method": {"name": "spsa", "samples": 2, "eps": 0.01}, "optimizer": {"lr": 0.01}, "batch_size": 16}
-slow = partial(pytest.param, marks=pytest.mark.slow)
+slow = partial(pytest.param, marks=pytest.mark.release)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "training"),
     [
@@ -97,6 +98,7 @@ def test_graphs_change_no_bit(name, training, run, passes, monkeypatch):
     assert run(name, **training).sha256 == recorded.sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "training"),
     [
@@ -142,6 +144,7 @@ def run_own_loss(compute_loss, device, folder):
     return completed(fedgen.run(experiment, folder / device, progress=False))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("compute_loss", [masked_loss, packed_loss])
 def test_a_causal_model_keeps_the_masks_and_positions_of_custom_code(compute_loss, tmp_path, passes):
     on_gpu, on_cpu = (run_own_loss(compute_loss, device, tmp_path) for device in ("cuda", "cpu"))
@@ -149,6 +152,7 @@ def test_a_causal_model_keeps_the_masks_and_positions_of_custom_code(compute_los
     torch.testing.assert_close(weights(on_gpu), weights(on_cpu), atol=1e-6, rtol=0)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_custom", [False, True])
 def test_a_causal_model_reaches_attention_without_a_mask(is_custom, run, monkeypatch, tmp_path):
     """Flash attention takes no mask."""
@@ -164,6 +168,7 @@ def test_a_causal_model_reaches_attention_without_a_mask(is_custom, run, monkeyp
     assert seen == {(False, True, True), (True, True, True)}
 
 
+@pytest.mark.ci
 def test_custom_code_gets_its_batches_as_they_are(tmp_path, passes):
     """Its encoder is recorded, although a mask of texts of one length hides nothing."""
     ids = torch.randint(5, 50, (24, 11), generator=torch.Generator().manual_seed(0))
@@ -183,8 +188,8 @@ def test_custom_code_gets_its_batches_as_they_are(tmp_path, passes):
     assert passes["replayed"] >= 9
 
 
+@pytest.mark.release
 @needs_emulator
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "data", "model"),
     [
@@ -210,6 +215,7 @@ def test_saved_models_keep_their_graphs_between_evaluations(name, data, model, t
 ROWS = []
 
 
+@pytest.mark.ci
 def test_a_hook_gets_no_rows_of_padding(tmp_path):
     ROWS.clear()
     model, lot = build("dropout"), random.Random(0)

@@ -9,7 +9,7 @@ from machines import HEAD
 from on_gpus import needs_emulator
 from paths import ROOT
 
-pytestmark = [needs_emulator, pytest.mark.slow, pytest.mark.usefixtures("nodes")]
+pytestmark = [needs_emulator, pytest.mark.release, pytest.mark.usefixtures("nodes")]
 
 
 def test_a_sweep_of_small_runs_trains_on_all_gpus_at_once_and_no_worker_loads_its_data_twice():

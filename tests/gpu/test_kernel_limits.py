@@ -18,6 +18,7 @@ def with_sigmoid():
     return nn.Sequential(nn.Linear(8, 1), nn.Sigmoid())
 
 
+@pytest.mark.ci
 def test_the_loss_is_computed_outside_autocast(run_in):
     model = {"name": with_sigmoid, "loss": nn.BCELoss()}
     coarse = completed(run_in(custom(data=BINARY, model=model, training=BF16)))
@@ -25,6 +26,7 @@ def test_the_loss_is_computed_outside_autocast(run_in):
     assert coarse.metrics["loss"] == pytest.approx(exact.metrics["loss"], rel=0.01)
 
 
+@pytest.mark.ci
 def test_custom_code_that_autocast_rejects_is_refused_before_the_run():
     def compute_loss(model, batch):
         return binary_cross_entropy(model(batch[0]), batch[1])
@@ -33,6 +35,7 @@ def test_custom_code_that_autocast_rejects_is_refused_before_the_run():
         Federation(custom(data=BINARY, model={"name": with_sigmoid}, training=BF16 | {"compute_loss": compute_loss}))
 
 
+@pytest.mark.ci
 def test_dp_sgd_is_tried_in_the_precision_of_the_run():
     layer = nn.TransformerEncoderLayer(4, 2, 4, 0.0, batch_first=True)
     model = {"name": nn.Sequential(nn.Unflatten(1, (2, 4)), layer, nn.Flatten(), nn.Linear(8, 2))}
@@ -90,6 +93,7 @@ assert result.state == "completed" and result.saved_metrics, result.message
 """
 
 
+@pytest.mark.ci
 def test_recurrent_layers_have_gradients_in_every_pass(tmp_path, monkeypatch):
     monkeypatch.setenv("EMULATED_FUSED", "1")
     (tmp_path / "script.py").write_text(WITH_CUDNN)
@@ -114,12 +118,14 @@ assert refill_during_copy(pin_for_one_use(torch.zeros(4))) == 1  # which is thus
 """
 
 
+@pytest.mark.ci
 @needs_emulator
 def test_a_pinned_buffer_of_custom_code_may_be_refilled_at_once(tmp_path, monkeypatch):
     monkeypatch.setenv("EMULATED_LATE_COPIES", "1")
     python(tmp_path, "-c", LATE_COPIES)
 
 
+@pytest.mark.ci
 def test_a_card_without_bfloat16_gets_a_note_and_one_without_kernels_is_refused(run_in, monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda index=None: (7, 5))
     assert any("bfloat16" in note for note in notes(run_in(custom(training=BF16))))

@@ -54,14 +54,15 @@ def peak_of(work):
     return torch.cuda.max_memory_allocated() - before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("kind", "device", "is_object"),
     [
         ("4-bit", "cuda", True),
-        pytest.param("4-bit", "cuda", False, marks=pytest.mark.slow),
-        pytest.param("4-bit", "cpu", False, marks=pytest.mark.slow),
-        pytest.param("bfloat16", "cuda", True, marks=pytest.mark.slow),
-        pytest.param("bfloat16", "cpu", False, marks=pytest.mark.slow),
+        pytest.param("4-bit", "cuda", False, marks=pytest.mark.release),
+        pytest.param("4-bit", "cpu", False, marks=pytest.mark.release),
+        pytest.param("bfloat16", "cuda", True, marks=pytest.mark.release),
+        pytest.param("bfloat16", "cpu", False, marks=pytest.mark.release),
     ],
 )
 def test_a_peft_model_needs_little_more_than_a_plain_loop(folder, tmp_path, kind, device, is_object):
@@ -79,14 +80,15 @@ def test_a_peft_model_needs_little_more_than_a_plain_loop(folder, tmp_path, kind
     assert peak_of(federated) < 1.3 * peak_of(plain)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("quantisation", "method", "trained"),
     [
         ("nf4", "spsa", LORA),
-        pytest.param("nf4", "sgd", LORA, marks=pytest.mark.slow),
-        pytest.param(None, "sgd", LORA, marks=pytest.mark.slow),
-        pytest.param(None, "spsa", LORA, marks=pytest.mark.slow),
-        pytest.param("nf4", "spsa", "shifts", marks=pytest.mark.slow),  # with calibration, and a reused lower block
+        pytest.param("nf4", "sgd", LORA, marks=pytest.mark.release),
+        pytest.param(None, "sgd", LORA, marks=pytest.mark.release),
+        pytest.param(None, "spsa", LORA, marks=pytest.mark.release),
+        pytest.param("nf4", "spsa", "shifts", marks=pytest.mark.release),  # with calibration, and a reused lower block
     ],
     ids=["nf4-spsa", "nf4-sgd", "None-sgd", "None-spsa", "nf4-spsa-shifts"],
 )
@@ -113,7 +115,7 @@ def test_the_plan_covers_a_whole_run_with_its_final_scoring(folder, tmp_path, qu
     assert peak == pytest.approx(planned, rel=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_the_example_for_a_7b_model_runs_with_a_tiny_one(tmp_path, dtype):
     experiment = tiny_7b_example(save_language_models(tmp_path), "cuda").replace(model={"frozen_dtype": dtype})
@@ -134,7 +136,7 @@ def generate_one_token(model, loader, context):
     return {"token": model.generate(input_ids=ids[:1], max_new_tokens=1, do_sample=False)[0, -1]}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("keys", [{}, {"frozen_dtype": "bfloat16", "aggregated_tensors": ["model.norm.weight"]}])
 def test_a_model_by_name_trains_with_a_custom_loss_and_test_loop_as_on_the_cpu(tmp_path, keys):
     model = {"name": str(save_language_models(tmp_path) / "llama"), "trained": "lora", **keys}

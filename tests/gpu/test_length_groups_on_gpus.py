@@ -52,6 +52,7 @@ def passes_and_waits(trainer, block):
     return passes, counters()["waits"] - began - sum(inside), sum(inside)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
 @pytest.mark.parametrize(
     ("count", "pass_operations", "groups"),
@@ -83,6 +84,7 @@ def fit(model, loader, context):
         compute_loss(model, batch)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("function", [compute_loss, fit])
 @pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
 def test_cutting_a_custom_batch_costs_no_wait_per_step(function, name, data, folder):

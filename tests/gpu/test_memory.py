@@ -76,8 +76,10 @@ def large(tiny):
     return make
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["auto_under_attack", "dp_sgd"])
 @pytest.mark.parametrize(
-    "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.slow) for name in PLANNED]
+    "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.release) for name in PLANNED]
 )
 def test_the_plan_is_within_a_quarter_of_the_allocated_peak(name, large, run_in, tmp_path, capsys, request):
     experiment = large(**PLANNED[name])
@@ -91,6 +93,7 @@ def test_the_plan_is_within_a_quarter_of_the_allocated_peak(name, large, run_in,
     assert 0.75 * allocated - WORKSPACE_BYTES <= planned <= 1.25 * allocated
 
 
+@pytest.mark.ci
 def test_a_finished_run_frees_its_cuda_graphs_without_a_garbage_collection(large, run_in, request):
     run_in(large(data={"clients": 4}), "first")  # torch's lazy imports leave reference cycles in a process's first run
     empty_gpu = request.getfixturevalue("empty_gpu")
@@ -104,6 +107,7 @@ def memory_notes(result):
     return [event["reason"] for event in events(result) if event["event"] == "memory"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "megabytes"),
     [
@@ -117,17 +121,20 @@ def test_fewer_clients_at_once_fit(tables, megabytes, large, run_in, limit_gpu):
     assert memory_notes(completed(run_in(large(**tables))))
 
 
+@pytest.mark.ci
 def test_the_sum_of_a_block_needs_no_float64_copies_of_its_updates(large, run_in, limit_gpu):
     limit_gpu(180)
     completed(run_in(large(data={"clients": 12}, federation={"rounds": 1})))
 
 
+@pytest.mark.ci
 def test_a_model_that_does_not_fit_is_named(large, run_in, limit_gpu):
     limit_gpu(30)
     with pytest.raises(fedgen.FedgenError, match=r"too little memory for the model's weights \(68.\d MB\).*smaller"):
         run_in(large({"name": "mlp", "hidden": [4096, 4096]}))
 
 
+@pytest.mark.ci
 def test_the_advice_after_an_error_in_fit_omits_tiny_uses(tiny, run_in, limit_gpu):
     def fit(model, loader, context):
         torch.empty(2**30, device=context.device)
@@ -157,6 +164,7 @@ class Net(torch.nn.Linear):
 """
 
 
+@pytest.mark.ci
 def test_resume_accepts_the_smaller_batch_that_the_advice_names(tiny, run_in, user_module, limit_gpu):
     user_module("wasteful", WASTEFUL)
     with pytest.raises(fedgen.RunFailed, match=r"lower training\.batch_size") as failure:
@@ -176,7 +184,7 @@ runtime = { backend = "ray", workers = 1 }
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_ray_worker_recovers_without_tracebacks(tmp_path):
     (tmp_path / "wasteful.py").write_text(WASTEFUL)
     (tmp_path / "e.toml").write_text(ON_RAY)

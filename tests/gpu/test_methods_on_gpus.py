@@ -23,23 +23,29 @@ from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.statistics import statistics_of
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["dcgan"])
 @pytest.mark.parametrize("kind", GANS)
 def test_fedsyn_equals_a_plain_loop(kind, tmp_path, monkeypatch):
     compare_fedsyn(kind, "cuda", tmp_path, monkeypatch)
 
 
+@pytest.mark.ci
 def test_ggeur_equals_a_plain_loop(tmp_path, monkeypatch):
     compare_ggeur("cuda", tmp_path, monkeypatch)
 
 
+@pytest.mark.ci
 def test_spsa_equals_a_plain_loop(tmp_path):
     compare_spsa("cuda", tmp_path)
 
 
+@pytest.mark.ci
 def test_flag_equals_a_plain_loop(tmp_path):
     compare_flag("cuda", tmp_path)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_aggregate_takes_the_list_of_all_gather(dtype):
     last = torch.device("cuda", torch.cuda.device_count() - 1)
@@ -50,12 +56,14 @@ def test_aggregate_takes_the_list_of_all_gather(dtype):
     torch.testing.assert_close(found.cpu(), expected.to(dtype))
 
 
+@pytest.mark.ci
 def test_augment_takes_embeddings_on_a_gpu():
     x, y = torch.randn(30, 4, device="cuda"), torch.arange(30, device="cuda") % 3
     augmented = augment(x, y, geometry_of(statistics_of(x, y, classes=3)), target=20)
     assert (augmented.x.shape, augmented.x.device) == ((60, 4), x.device)
 
 
+@pytest.mark.ci
 def test_an_encoder_class_leaves_the_scripts_module_on_the_host(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path / "data"))
     backbone = nn.Linear(4, 6)
@@ -66,6 +74,7 @@ def test_an_encoder_class_leaves_the_scripts_module_on_the_host(tmp_path, monkey
     torch.testing.assert_close(torch.tensor(result.predict(test[0]).probabilities), result.model()(test[0]).softmax(1))
 
 
+@pytest.mark.ci
 def test_networks_of_a_gan_may_name_the_gpu(tmp_path):
     class Generator(nn.Linear):
         def forward(self, z):
@@ -80,6 +89,7 @@ def test_networks_of_a_gan_may_name_the_gpu(tmp_path):
     assert completed(experiment, tmp_path).model().cuda()(torch.zeros(3, 2, device="cuda")).shape == (3, 4)
 
 
+@pytest.mark.ci
 def test_spsa_needs_little_more_memory_than_a_forward_pass(tmp_path):
     layers = [layer for _ in range(20) for layer in (nn.Conv2d(4, 4, 1), nn.GELU())]
     net = nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(4, 3))
@@ -93,6 +103,7 @@ def test_spsa_needs_little_more_memory_than_a_forward_pass(tmp_path):
     assert torch.cuda.max_memory_allocated() - before < 12 * clients[0][0].nbytes  # a graph keeps 40 activations
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("compute_loss", [None, lambda model, batch: cross_entropy(model(batch[0]), batch[1])])
 def test_spsa_holds_the_weights_at_most_twice(compute_loss, tmp_path, monkeypatch):
     monkeypatch.setattr(

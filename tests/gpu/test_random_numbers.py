@@ -32,6 +32,7 @@ def deterministic():
     torch.use_deterministic_algorithms(before)
 
 
+@pytest.mark.ci
 @given(st.integers(0, 2**64 - 1), st.integers(-5, 2**31 - 1), st.lists(WORDS, min_size=1, max_size=3), WORDS)
 @example(2**64 - 1, -1, [2**32 - 1, 0], 2**32 - 1)
 def test_words_and_uniform_numbers_are_those_of_the_host(seed, round, clients, first):
@@ -44,6 +45,7 @@ def test_words_and_uniform_numbers_are_those_of_the_host(seed, round, clients, f
         assert torch.equal(host.on(GPU).uniform("a", *arguments).cpu(), host.uniform("a", *arguments))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [5, streams.MIN_DEVICE_WORDS])
 @pytest.mark.parametrize("draw", [Streams.uniform, Streams.normal])
 def test_draws_of_any_size_are_on_the_device(draw, size):
@@ -52,6 +54,7 @@ def test_draws_of_any_size_are_on_the_device(draw, size):
     assert torch.equal(drawn.cpu(), draw(Streams(3), "a", 2, torch.tensor([4, 1]), size))
 
 
+@pytest.mark.ci
 @given(COUNTS, st.integers(1, 6), st.sampled_from([(3, None), (None, 1), (None, 7)]), st.booleans())
 @example([5000, 3, 4000], 2000, (2, None), False)  # some keys are equal
 def test_shuffles_are_those_of_the_host(counts, batch_size, length, drop_last):
@@ -71,6 +74,7 @@ def test_shuffles_are_those_of_the_host(counts, batch_size, length, drop_last):
     assert [x.tolist() for x, _ in found] == [x.tolist() for x, _ in wanted]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("bits", [2, 3, 4, 8, 9, 16])
 @pytest.mark.parametrize("count", [1, 8, 203])
 def test_bits_are_packed_as_on_the_host(bits, count):
@@ -81,6 +85,7 @@ def test_bits_are_packed_as_on_the_host(bits, count):
     assert torch.equal(unpack_tensor(message, count, bits, GPU).cpu(), integers)
 
 
+@pytest.mark.ci
 def test_random_k_sends_the_coordinates_of_the_host():
     update = torch.randn(streams.MIN_DEVICE_WORDS)
     host = Coding(Layout({"w": update.shape}), 1, 2, Streams(3))
@@ -94,6 +99,7 @@ WIDE = {"model": {"name": "mlp", "hidden": [20_000]}}  # 220,000 weights
 MANY = TensorDataset(torch.rand(4000, 8), torch.arange(4000) % 2)
 
 
+@pytest.mark.ci
 @needs_emulator
 @pytest.mark.usefixtures("one_gpu")
 @pytest.mark.parametrize(

@@ -40,6 +40,7 @@ def attacked(rule, attack):
     )
 
 
+@pytest.mark.ci
 @needs_emulator
 @pytest.mark.parametrize(("rule", "waits"), [("mean", 2), ("flag", 3)])
 def test_all_blocks_share_one_wait(rule, waits, tmp_path):
@@ -48,6 +49,7 @@ def test_all_blocks_share_one_wait(rule, waits, tmp_path):
     assert counts["waits"] == waits
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["mean", "flag"])
 def test_sharing_a_wait_changes_no_result(rule, tmp_path, monkeypatch):
     experiment = attacked(rule, "garbage")
@@ -65,6 +67,7 @@ def test_sharing_a_wait_changes_no_result(rule, tmp_path, monkeypatch):
     assert outcome("singly") == together
 
 
+@pytest.mark.ci
 @needs_emulator
 def test_updates_that_are_summed_wait_only_where_they_have_room(tmp_path, monkeypatch):
     monkeypatch.setattr(shared_wait, "spare_gpu_bytes", lambda: 0)
@@ -72,6 +75,7 @@ def test_updates_that_are_summed_wait_only_where_they_have_room(tmp_path, monkey
     assert counts["waits"] == 4 + 1
 
 
+@pytest.mark.ci
 @needs_emulator
 def test_a_tick_of_gossip_waits_three_times(tmp_path):
     experiment = custom(
@@ -88,6 +92,7 @@ def test_a_tick_of_gossip_waits_three_times(tmp_path):
     assert median(tick["launches"] for tick in ticks) <= 80
 
 
+@pytest.mark.ci
 def test_a_download_keeps_shapes_and_types():
     table = torch.randn(3, 5)
     record = {"column": table[:, 1], "one": table[:1, 2], "others": (table > 0, table.sum().double(), table[:0].long())}
@@ -97,6 +102,7 @@ def test_a_download_keeps_shapes_and_types():
     torch.testing.assert_close(found, record, rtol=0, atol=0)
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 9), unique=True))
 @example([*range(0, 4 * MAX_ROW_RANGES, 2)])
 def test_rows_are_placed_as_by_indexing(places):
@@ -108,6 +114,7 @@ def test_rows_are_placed_as_by_indexing(places):
     assert torch.equal(on_gpu.cpu(), table)
 
 
+@pytest.mark.ci
 def test_variances_are_measured_and_rescaled_as_on_the_host():
     layout = Layout({"first": (4, 6), "bias": (4,), "second": (2, 4)})
     models, factors = torch.randn(3, layout.size) + 0.5, (torch.rand(3, 2).double() + 0.5).numpy()

@@ -14,6 +14,7 @@ def without_gpu():
         yield call
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", [{"rule": "auto"}, {"rule": "median", "wrappers": ["history"]}], ids=str)
 def test_a_rule_with_a_memory_on_the_host_resumes(rule, tiny, run_in):
     tables = {"data": {"clients": 8}, "training": {"device": "cuda"}, "aggregation": {**rule, "f": 1}}
@@ -27,12 +28,15 @@ def counting_fit(model, loader, context):
     train(model, loader, context)
 
 
+@pytest.mark.ci
 def test_client_state_keeps_its_devices_across_a_resume(run_in):
     experiment = custom(training={"fit": counting_fit})
     resumed = completed(fedgen.resume(run_in(experiment).folder, experiment=experiment, rounds=4))
     assert not [note for note in notes(resumed) if "has no effect" in note]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["auto"])
 @pytest.mark.parametrize("device", ["cuda", "auto"])
 def test_a_gpu_run_resumes_on_the_cpu_with_a_note(device, tiny, run_in, without_gpu):
     folder = run_in(tiny(training={"device": device, "method": "scaffold"})).folder
@@ -44,11 +48,13 @@ def test_a_gpu_run_resumes_on_the_cpu_with_a_note(device, tiny, run_in, without_
     assert "hash" in without_gpu(resume)
 
 
+@pytest.mark.ci
 def test_a_cpu_run_resumes_on_the_gpu(tiny, run_in):
     folder = run_in(tiny(model={"name": "mlp"}, training={"method": "scaffold"})).folder
     completed(fedgen.resume(folder, rounds=3, overrides={"training.device": "cuda"}))
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("brief_features")
 def test_a_generator_is_sampled_and_exported(tiny, run_in, without_gpu, tmp_path):
     method = {"name": "fedsyn", "judged": 100, "classifiers": ["knn"]}
@@ -59,6 +65,7 @@ def test_a_generator_is_sampled_and_exported(tiny, run_in, without_gpu, tmp_path
     assert list(exported.glob("*.safetensors"))
 
 
+@pytest.mark.ci
 def test_a_model_of_a_table_is_audited(tiny, run_in, without_gpu):
     table = {"name": "table", "path": str(ROOT / "examples/patients.csv"), "ignore": ["ward", "hospital"]}
     folder = run_in(tiny(data={"dataset": table}, training={"device": "cuda"})).folder
@@ -66,6 +73,7 @@ def test_a_model_of_a_table_is_audited(tiny, run_in, without_gpu):
     assert (folder / "audit.json").exists()
 
 
+@pytest.mark.release
 def test_an_update_log_is_replayed(tiny, run_in, without_gpu, tmp_path):
     folder = run_in(tiny(training={"device": "cuda", "method": "spsa", "steps": None})).folder
     out = tmp_path / "replayed.safetensors"

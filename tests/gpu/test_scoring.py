@@ -47,6 +47,7 @@ def images(count, side=8):
     return 0.7 * torch.rand(count, 1, side, side) + 0.3 * y.view(-1, 1, 1, 1), y
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("encoder", [None, Choice(name="torch.nn:Flatten")], ids=["classifier", "encoder"])
 def test_scores_repeat_and_are_those_of_the_host(encoder):
     sets = (*images(120), *images(100), *images(110), 2)
@@ -58,6 +59,7 @@ def test_scores_repeat_and_are_those_of_the_host(encoder):
     assert gpu.judge(*sets).metrics == found
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("blur", [0.0, 1.0])
 def test_baselines_repeat_and_are_near_those_of_the_host(blur):
     sets = (*images(200), *images(100), 2)
@@ -68,6 +70,7 @@ def test_baselines_repeat_and_are_near_those_of_the_host(blur):
     assert replace(host, device=GPU).baselines(*sets) == found
 
 
+@pytest.mark.ci
 def test_the_cache_tells_devices_kernels_and_samples_apart():
     cache, x = ResultCache(9), torch.rand(3, 2)
     assert [cache.get((), [each], lambda each=each: each.device) for each in (x, x.to(GPU))] == [x.device, GPU]
@@ -77,6 +80,7 @@ def test_the_cache_tells_devices_kernels_and_samples_apart():
     assert cache.get((), [x.to(GPU)], lambda: "other kernels") == "other kernels"
 
 
+@pytest.mark.ci
 def test_the_search_for_copies_finds_what_the_host_finds():
     (training, _), (held_out, _) = images(60), images(30)
     training[1] = training[0]
@@ -87,7 +91,8 @@ def test_the_search_for_copies_finds_what_the_host_finds():
     assert torch.equal(found.generated.index, expected.generated.index)
 
 
-@pytest.mark.parametrize("blur", [0.0, pytest.param(10.0, marks=pytest.mark.slow)])
+@pytest.mark.ci
+@pytest.mark.parametrize("blur", [0.0, pytest.param(10.0, marks=pytest.mark.release)])
 def test_the_membership_audit_repeats_and_finds_what_the_host_finds(blur):
     members, others = images(80, side=16), images(200, side=16)
     released = fit_gaussians(*members, members[1].bincount(), 20, blur)
@@ -119,6 +124,7 @@ def run_fedsyn(folder):
         return completed(fedgen.run(experiment, folder)), convolved
 
 
+@pytest.mark.ci
 def test_a_run_scores_on_its_gpu_unless_that_is_full(tmp_path, monkeypatch):
     torch.manual_seed(0)
     on_gpu, convolved = run_fedsyn(tmp_path / "room")

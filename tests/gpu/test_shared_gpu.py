@@ -55,7 +55,7 @@ def fit(model, batches, context):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_two_runs_share_the_gpu_and_one_that_lacks_memory_is_repeated(user_module, tmp_path, monkeypatch, capfd):
     user_module("greedy", GREEDY)
     experiment = custom(training={"fit": "greedy:fit"}, runtime={"backend": "auto", "checkpoint_every": 1})
@@ -94,7 +94,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("allocator", ["cudaMallocAsync", "pluggable"])
 def test_a_study_with_another_allocator_takes_one_run_at_a_time(allocator, tmp_path, monkeypatch):
     if allocator == "pluggable":
@@ -109,6 +109,7 @@ def test_a_study_with_another_allocator_takes_one_run_at_a_time(allocator, tmp_p
     assert "share a GPU" not in printed
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("runs_in_card", "fitting"), [(1, 1), (3.9, 1), (4.1, 2), (7, 3), (100, 4)])
 def test_plans_and_contexts_take_under_half_of_the_card(runs_in_card, fitting, monkeypatch):
     with restoring_torch_settings():
@@ -119,6 +120,7 @@ def test_plans_and_contexts_take_under_half_of_the_card(runs_in_card, fitting, m
         assert gpu_sharing.count_fitting_runs(federation) == fitting
 
 
+@pytest.mark.ci
 def test_a_shortage_is_reported_before_any_code_can_adapt():
     reports = []
     with on_gpu_shortage(lambda: reports.append("shortage")):

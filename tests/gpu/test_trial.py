@@ -10,6 +10,7 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.verification.comparison import Verification, WorkerDiffers, try_here
 
 
+@pytest.mark.ci
 def test_a_coordinator_on_the_host_tries_on_its_gpu_and_keeps_the_users_state():
     calls = torch.zeros(1, device="cuda")
 

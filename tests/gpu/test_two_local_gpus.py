@@ -4,7 +4,7 @@ import pytest
 from gpu_features import FEATURES, LARGE_MODELS, check_cpu_passes, check_gpu_memory, save_files
 from on_gpus import needs_two_gpus
 
-pytestmark = [needs_two_gpus, pytest.mark.slow]
+pytestmark = [needs_two_gpus, pytest.mark.release]
 
 
 @pytest.fixture(scope="module")

@@ -61,7 +61,7 @@ PATHS = {
     "compute_loss": {"optimizer": ADAM, "compute_loss": compute_loss},
     "fit": {"optimizer": ADAM, "fit": train},
 }
-MODELS = pytest.mark.parametrize("model", [Transformer, pytest.param(resnet18, marks=pytest.mark.slow)])
+MODELS = pytest.mark.parametrize("model", [Transformer, pytest.param(resnet18, marks=pytest.mark.release)])
 
 
 def counted(work):
@@ -109,6 +109,7 @@ def of_round(model, training, folder, steps=1, clients=1, readers=0, **tables):
     return counts
 
 
+@pytest.mark.ci
 @MODELS
 @pytest.mark.parametrize("path", PATHS)
 def test_a_step_waits_no_more_than_a_plain_loop(model, path, tmp_path):
@@ -119,12 +120,14 @@ def test_a_step_waits_no_more_than_a_plain_loop(model, path, tmp_path):
     assert step[0] <= plain[0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ["torch.optim.Adam", "compute_loss"])
 def test_a_step_with_readers_does_not_wait(path, tmp_path):
     short, long = (of_round(Transformer, PATHS[path], tmp_path, steps, readers=1) for steps in (2, 4))
     assert long[0] == short[0]
 
 
+@pytest.mark.ci
 @MODELS
 def test_spsa_waits_for_a_client_no_more_than_a_plain_loop(model, tmp_path):
     """A plain loop reads its two losses."""
@@ -133,6 +136,7 @@ def test_spsa_waits_for_a_client_no_more_than_a_plain_loop(model, tmp_path):
     assert (many[0] - few[0]) / 2 <= 2
 
 
+@pytest.mark.ci
 @MODELS
 @pytest.mark.parametrize("rule", ["mean", "flag"])
 def test_a_round_waits_a_few_times_for_each_client(model, rule, tmp_path):

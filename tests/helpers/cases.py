@@ -1,4 +1,4 @@
-"""Mark all but a few cases of a parametrised test as slow."""
+"""Leave all but a few cases of a parametrised test to the release test."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -6,6 +6,6 @@ from typing import Any
 import pytest
 
 
-def quick(cases: Iterable[str], *kept: str) -> list[Any]:
-    """All cases, those slow that are not named."""
-    return [case if case in kept else pytest.param(case, marks=pytest.mark.slow) for case in cases]
+def in_ci(cases: Iterable[str], *kept: str) -> list[Any]:
+    """Return all cases, with the marker `release` on those that are not kept."""
+    return [case if case in kept else pytest.param(case, marks=pytest.mark.release) for case in cases]

@@ -1,9 +1,18 @@
-"""Parse the code blocks and commands of Markdown documents."""
+"""Find the documents, and parse their code blocks and commands."""
 
 import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
+
+from paths import ROOT
+
+DOCUMENTS = sorted(
+    path
+    for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples", "tests")
+    for path in ROOT.glob(f"{folder}/*.md")
+)
 
 FENCED = re.compile(r"^```(.*?)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -75,3 +84,7 @@ def shape_of(line: str) -> str:
         shape += re.escape(line[at : found.start()]) + list(FORMS.values())[found.lastindex - 1]
         at = found.end()
     return shape + re.escape(line[at:])
+
+
+def names(paths: list[Path]) -> list[str]:
+    return [path.relative_to(ROOT).as_posix() for path in paths]

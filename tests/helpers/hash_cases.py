@@ -24,7 +24,7 @@ BASE = {
 
 @dataclass(frozen=True)
 class Case:
-    """An experiment, and the backends on which CI runs it. `SLOW=1` runs it on all three.
+    """An experiment, and the backends on which CI runs it. The release test runs it on the others.
 
     "collective" adds Ray with that transport.
     """

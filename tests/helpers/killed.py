@@ -1,16 +1,14 @@
 """Runs to which something happens, such as kill -9, for tests that compare them with runs that nothing happened to."""
 
 import json
-import os
-import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+import forked
 
 from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.logs import read_lines
@@ -19,8 +17,6 @@ from fedgen.tracking.record import RoundRecord
 
 ENDLESS = 100_000
 """The rounds that are planned for a run that will be killed."""
-
-SCRIPT = "import json, sys; from fedgen import Experiment, run; run(Experiment(**json.loads(sys.argv[1])), sys.argv[2])"
 
 
 def wait_for_rounds(folder: Path, rounds: int, running: Callable[[], bool]) -> None:
@@ -66,11 +62,9 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
     """
     endless = {**tables, "federation": {**tables["federation"], "rounds": ENDLESS}}
     endless["runtime"] = {"checkpoint_every": 10, **tables.get("runtime", {})}
-    command = [sys.executable, "-c", before + SCRIPT, json.dumps(endless), str(folder)]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    wait_for_rounds(folder, after, lambda: process.poll() is None)
-    os.kill(process.pid, signal.SIGKILL)
-    process.wait()
+    code = f"{before}\nfedgen.run(fedgen.Experiment(**json.loads({json.dumps(endless)!r})), {str(folder)!r})"
+    with forked.killed_at_exit(code, Path.cwd()) as is_running:
+        wait_for_rounds(folder, after, is_running)
     rounds = len(read_lines(folder / "metrics.jsonl")) + more
     resolved = folder / "resolved.toml"  # nobody waits for 100,000 rounds
     resolved.write_text(resolved.read_text().replace(f"rounds = {ENDLESS}", f"rounds = {rounds}"))

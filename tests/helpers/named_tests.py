@@ -75,7 +75,7 @@ class NamedTests:
                     report.result[-1].add_marker(pytest.mark.skip(reason=reason))
         return report
 
-    @pytest.hookimpl(wrapper=True, trylast=True)  # after conftest.py has assigned the tiers
+    @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_collection_modifyitems(self, config, items):
         if has_own_marker_expression(config):
             return (yield)

@@ -1,11 +1,11 @@
 """Lets a long test run continue where it stopped, by leaving out the cases that have passed before."""
 
 import pytest
-from tiers import name_of
+from named_tests import GROUP_SUFFIX
 
 
 def line_of(item):
-    return "{}[{}]".format(*name_of(item))
+    return GROUP_SUFFIX.sub("", item.nodeid)
 
 
 class PassedLog:

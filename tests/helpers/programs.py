@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 
-def needs(*programs: str) -> list[str]:
+def find_programs(*programs: str) -> list[str]:
     """Their paths; they may lie beside Python, as those of packages do."""
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     found = {program: shutil.which(program, path=path) for program in programs}

@@ -77,6 +77,7 @@ def test_scores_of_classes_that_the_test_set_lacks_are_nan_and_never_the_worst()
     assert scores.worst_class == 0.5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CLASSIFIERS)
 def test_without_training_or_test_samples_every_score_is_nan(name: str) -> None:
     x, y = clusters(0, 9)
@@ -89,6 +90,7 @@ def test_without_training_or_test_samples_every_score_is_nan(name: str) -> None:
         assert scores.per_class.isnan().tolist() == [True] * 3
 
 
+@pytest.mark.ci
 @settings(max_examples=100)
 @given(seeds, counts, st.integers(1, 30), st.integers(1, 4), st.integers(1, 4), st.booleans())
 def test_nearest_neighbours_match_a_full_sort(seed: int, s: int, n: int, d: int, k: int, whole: bool) -> None:
@@ -111,6 +113,7 @@ def test_nearest_neighbours_are_exact_in_blocks_far_from_the_origin() -> None:
     assert torch.equal(nearest(x, among, 4), distances.argsort(1)[:, :4])
 
 
+@pytest.mark.ci
 @settings(max_examples=40)
 @given(seeds, st.integers(1, 40), counts, st.integers(1, 5), st.integers(1, 6))
 def test_neighbours_vote_as_in_scikit_learn(seed: int, n: int, t: int, classes: int, k: int) -> None:
@@ -120,6 +123,7 @@ def test_neighbours_vote_as_in_scikit_learn(seed: int, n: int, t: int, classes: 
     assert ours.tolist() == theirs.predict(test.float().numpy()).tolist()
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:'C' was deprecated:FutureWarning")  # scikit-learn 1.10
 @settings(max_examples=15)
 @given(seeds, st.integers(3, 40), st.integers(1, 5), st.integers(3, 5), st.sampled_from([1e-2, 1e-1]))
@@ -144,6 +148,7 @@ def test_the_regression_separates_clusters_whatever_their_place_and_units() -> N
         assert scores.accuracy == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("shape", [(6,), (1, 5, 5), (1, 8, 8), (2, 11, 9), (3, 33, 40)])
 def test_the_network_learns_samples_of_any_shape(shape: tuple[int, ...]) -> None:
     (x, y), (test, wanted) = clusters(1, 60, shape), clusters(2, 30, shape)
@@ -151,6 +156,7 @@ def test_the_network_learns_samples_of_any_shape(shape: tuple[int, ...]) -> None
     assert QUICK_LEARNER.fitted(x, y, 3, 5).features(test).shape == (30, 32)
 
 
+@pytest.mark.ci
 def test_the_network_takes_its_numbers_from_the_seed_and_leaves_torchs_generator() -> None:
     x, y = clusters(1, 30, (1, 8, 8))
     before = torch.get_rng_state()
@@ -178,6 +184,7 @@ def test_scaling_has_the_mean_zero_and_the_size_one() -> None:
 # Features
 
 
+@pytest.mark.ci
 @settings(max_examples=100)
 @given(seeds, st.integers(2, 12), st.integers(2, 12), st.integers(1, 9))
 def test_frechet_distance_is_that_by_singular_values(seed: int, n: int, m: int, d: int) -> None:
@@ -210,6 +217,7 @@ def kernel_mean(x: Tensor, y: Tensor, same: bool) -> float:
     return sum(values) / len(values)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("small_blocks")
 @settings(max_examples=100)
 @given(seeds, st.integers(2, 9), st.integers(2, 9), st.integers(1, 4))
@@ -236,6 +244,7 @@ def naive_overlap(real: Tensor, fake: Tensor, k: int) -> dict[str, float]:
     }
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("small_blocks")
 @settings(max_examples=100)
 @given(seeds, st.integers(1, 12), st.integers(1, 12), st.integers(1, 3), st.integers(1, 5), st.booleans())
@@ -262,6 +271,7 @@ def features_of(x: Tensor, y: Tensor) -> dict[str, float]:
     }
 
 
+@pytest.mark.ci
 def test_equal_distributions_are_near_and_identical_sets_equal() -> None:
     x, y = normal(1, 2000, 4), normal(2, 2000, 4)
     found = features_of(x, y)
@@ -318,7 +328,7 @@ NAMES = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("shape", [(6,), (1, 8, 8)])
 def test_samples_of_the_real_distribution_score_well(shape: tuple[int, ...]) -> None:
     judge = SampleEvaluator(network=QUICK_LEARNER, classifiers=("knn", "logistic", "cnn"))
@@ -446,12 +456,13 @@ def test_a_classifier_that_is_not_known_is_named() -> None:
         SampleEvaluator(classifiers=("nkn",))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_reference_has_the_settings_of_an_evaluator_by_default() -> None:
     x, y = clusters(1, 60)
     assert torch.equal(RealReference.of(x, y, 3).balls.radii, SampleEvaluator().reference(x, y, 3).balls.radii)
 
 
+@pytest.mark.ci
 def test_arrays_are_evaluated_by_one_call() -> None:
     real, test, fake = clusters(1, 30), clusters(2, 12), clusters(3, 30)
     arrays = [(x.numpy(), y.numpy()) for x, y in (fake, real, test)]

@@ -9,7 +9,7 @@ from fedgen.server.memory_plan import client_placement
 from fedgen.server.store.per_client import client_store
 from fedgen.training.engines.sequential import Sequential
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 QSGD = {"name": "qsgd", "levels": 63, "bucket": 128}
 CASES = {
@@ -49,6 +49,7 @@ def counted_run(experiment, folder):
     return outcome(result), totals[1] - totals[0]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("case", "most"), [("auto", 2), ("recipe", 13), ("root", 4), ("personal", 1)])
 def test_a_round_copies_less_than_half_as_much_with_the_same_result(case, most, on_gpu, tmp_path, monkeypatch):
     with_room, copies = counted_run(on_gpu(case), tmp_path / "room")
@@ -58,6 +59,7 @@ def test_a_round_copies_less_than_half_as_much_with_the_same_result(case, most, 
     assert copies <= min(most, all_copies / 2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("in_memory_bytes", [0, client_store.IN_MEMORY_BYTES], ids=["files", "checkpoint"])
 def test_state_on_the_gpu_is_saved_and_resumed(in_memory_bytes, on_gpu, gpu, tmp_path, monkeypatch):
     expected = outcome(run(on_gpu("personal", rounds=5), tmp_path / "whole"))
@@ -66,6 +68,7 @@ def test_state_on_the_gpu_is_saved_and_resumed(in_memory_bytes, on_gpu, gpu, tmp
     assert outcome(resume(tmp_path / "run", rounds=5)) == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("cause", ["another process", "out of memory"])
 def test_state_leaves_a_gpu_that_gets_full(cause, on_gpu, tmp_path, monkeypatch):
     expected, _ = counted_run(on_gpu("auto", rounds=4), tmp_path / "whole")

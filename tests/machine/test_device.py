@@ -8,7 +8,7 @@ from typing import Any
 import pretended
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from torch import Tensor
 
 import fedgen.server.pools.on_ray.ray_cluster
@@ -50,7 +50,8 @@ STAR: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-sgd-sequential", "pretended-sgd-reference", "pretended-adam-vmap"])
 @pytest.mark.parametrize("engine", ["sequential", "vmap", "reference"])
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
 def test_engines_and_optimizers_train_on_the_gpu(engine: str, optimizer: str, on_both: Both) -> None:
@@ -59,9 +60,10 @@ def test_engines_and_optimizers_train_on_the_gpu(engine: str, optimizer: str, on
     on_both(training={**training, "steps": 3})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "method",
-    quick(
+    in_ci(
         sorted(set(registry.members("method")) - {"flower", "flower_app", "marginals", "question"}), "sgd", "scaffold"
     ),
 )
@@ -76,9 +78,10 @@ def test_methods_run_on_the_gpu(method: str, on_both: Both) -> None:
     on_both(model=model, training={"method": method, **local}, federation={"mode": mode})
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-scaffold-participant"])
 @pytest.mark.parametrize("unit", ["participant", "sample"])
-@pytest.mark.parametrize("method", quick(["scaffold", "servergen"], "scaffold"))
+@pytest.mark.parametrize("method", in_ci(["scaffold", "servergen"], "scaffold"))
 def test_noise_for_privacy_is_added_on_the_gpu(method: str, unit: str, on_both: Both) -> None:
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}
     privacy = {"epsilon": 50.0, "unit": unit, "noise": "repeatable"}
@@ -87,12 +90,15 @@ def test_noise_for_privacy_is_added_on_the_gpu(method: str, unit: str, on_both: 
     on_both(model=model, training={"method": {"name": method, **evaluation}, "engine": "vmap"}, privacy=privacy)
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["pretended-adagrad", "pretended-sgd", "pretended-yogi"])
 @pytest.mark.parametrize("optimizer", list(registry.members("server_optimizer")))
 def test_server_optimizers_run_on_the_gpu(optimizer: str, on_both: Both) -> None:
     on_both(federation={"server_optimizer": optimizer})
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-cge", "pretended-learned_weights"])
 @pytest.mark.parametrize("rule", list(registry.members("rule")))
 def test_rules_run_on_the_gpu(rule: str, on_both: Both) -> None:
     on_both(**(STAR | {"aggregation": {"f": 1, "rule": rule}}))
@@ -110,6 +116,7 @@ class WithNumpy(BaseRule):
         return Aggregation(mean, memory={"last": mean})
 
 
+@pytest.mark.ci
 def test_a_host_rule_gets_copies_and_a_gpu_rule_may_not_use_numpy(
     tiny: Tiny, run_in: RunIn, on_both: Both, registered: Callable[..., Any]
 ) -> None:
@@ -120,7 +127,8 @@ def test_a_host_rule_gets_copies_and_a_gpu_rule_may_not_use_numpy(
         run_in(on_gpu, "without")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-arc"])
 @pytest.mark.parametrize("wrapper", sorted(set(registry.members("rule_wrapper")) - {"delta_sum"}))
 def test_rule_wrappers_run_on_the_gpu(wrapper: str, on_both: Both) -> None:
     on_both(**(STAR | {"aggregation": {"f": 1, "rule": "median", "wrappers": [wrapper]}}))
@@ -131,19 +139,21 @@ CREATING += ("alie", "augmented", "backdoor", "forged", "free_rider", "gaussian"
 """Attacks that create tensors, gather rows, or change data or bytes; the others compute with what they are given."""
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("attack", quick(registry.members("attack"), *CREATING))
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-label_flip"])
+@pytest.mark.parametrize("attack", in_ci(registry.members("attack"), *CREATING))
 def test_attacks_run_on_the_gpu(attack: str, on_both: Both) -> None:
     tables = STAR | {"aggregation": {"f": 1, "rule": "median"}, "byzantine": {"clients": 3, "attack": attack}}
     on_both(**tables)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ggeur_runs_on_the_gpu(on_both: Both) -> None:
     wrapper = {"name": "ggeur", "prototypes": 2, "target": 20, "minimum_count": 2}
     on_both(training={"wrappers": [wrapper]}, tracking={"report": False})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "model", [{"name": "cnn", "padding": 1}, {"name": "mlp", "dropout": 0.1}, {"name": "mlp", "norm": "batch"}]
 )
@@ -151,6 +161,7 @@ def test_models_run_on_the_gpu(model: dict[str, Any], on_both: Both) -> None:
     on_both(draws="dropout" in model, model=model)
 
 
+@pytest.mark.ci
 def test_checkpoints_hold_host_tensors_and_a_run_resumes_from_them(
     tiny: Tiny, run_in: RunIn, gpu: torch.device
 ) -> None:
@@ -167,6 +178,7 @@ def test_checkpoints_hold_host_tensors_and_a_run_resumes_from_them(
     assert resume(half.folder, rounds=4).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_samples_rows_and_models_are_on_the_device(tiny: Tiny, gpu: torch.device) -> None:
     federation = Federation(tiny(training={"device": "cuda"}))
     clients = federation.cohort(0, everyone=False)[0]
@@ -178,6 +190,7 @@ def test_samples_rows_and_models_are_on_the_device(tiny: Tiny, gpu: torch.device
     assert federation.engine == "vmap"
 
 
+@pytest.mark.ci
 def test_replicas_begin_on_the_gpu_as_on_the_host(tiny: Tiny, gpu: torch.device) -> None:
     here, there = (Federation(tiny(training={"device": name})).method.initial_state(3) for name in ("cpu", "cuda"))
     assert torch.equal(here["model"], on_host(there["model"]))
@@ -190,17 +203,20 @@ def test_a_gpu_that_is_not_there_is_refused_with_the_fix(tiny: Tiny) -> None:
     assert device_of("cpu") == HOST
 
 
+@pytest.mark.ci
 def test_the_stacked_engine_is_refused_on_a_gpu(tiny: Tiny, gpu: torch.device) -> None:
     with pytest.raises(SettingError, match=r'"stacked" .* training.device = "cuda.* on the CPU.*"auto"'):
         Federation(tiny(training={"device": "cuda", "engine": "stacked"}))
 
 
+@pytest.mark.ci
 def test_a_gpu_trains_the_clients_of_larger_models_at_once(tiny: Tiny, gpu: torch.device) -> None:
     model = {"name": "mlp", "hidden": [1000, 1000]}
     engines = [Federation(tiny(model=model, training={"device": device})).engine for device in ("cpu", "cuda")]
     assert engines == ["deferred", "vmap"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("count", "clients", "name"), [(1, 8, "serial"), (2, 8, "ray"), (2, 1, "serial")])
 def test_auto_has_a_worker_for_each_of_several_gpus(
     count: int, clients: int, name: str, tiny: Tiny, gpu: torch.device, monkeypatch: pytest.MonkeyPatch
@@ -212,6 +228,7 @@ def test_auto_has_a_worker_for_each_of_several_gpus(
     assert "GPU" in chosen.reason or clients == 1
 
 
+@pytest.mark.ci
 def test_auto_is_the_device_of_this_machine_and_is_recorded(
     tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +240,7 @@ def test_auto_is_the_device_of_this_machine_and_is_recorded(
     assert resume(result.folder, rounds=3).state == "completed"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 def test_bfloat16_is_near_float32_and_is_not_it(method: str, tiny: Tiny, run_in: RunIn) -> None:
     """Weights change while they are cast: a copy of the first ones would measure no slopes, or old ones."""
@@ -239,14 +257,15 @@ def test_bfloat16_is_near_float32_and_is_not_it(method: str, tiny: Tiny, run_in:
     assert half.metrics["loss"] == pytest.approx(last, abs=0.3 * (first - last))
 
 
+@pytest.mark.ci
 def test_the_stacked_engine_is_refused_for_bfloat16(tiny: Tiny) -> None:
     assert Federation(tiny(training={"precision": "bf16"})).engine != "stacked"
     with pytest.raises(SettingError, match=r'"stacked" .*training\.precision = "bf16".* in float32'):
         Federation(tiny(training={"precision": "bf16", "engine": "stacked"}))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("mode", quick(["star", "gossip"], "star"))
+@pytest.mark.release
+@pytest.mark.parametrize("mode", in_ci(["star", "gossip"], "star"))
 def test_workers_on_gpus_have_the_hash_of_one_process(
     mode: str,
     user_module: Callable[[str, str], Path],

@@ -33,6 +33,8 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["pretended-server", "pretended-gossip", "pretended-inboxes"])
 @pytest.mark.parametrize("case", CASES)
 def test_the_gpu_gives_the_result_of_the_cpu(case: str, on_both: Callable[..., tuple[Result, Result]]) -> None:
     first, second = on_both(**CASES[case])

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from scipy.sparse import csr_array
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -50,17 +50,20 @@ def peers(**tables: dict[str, Any]) -> dict[str, dict[str, Any]]:
 # tests/machine/test_device.py runs every part on its own in every test run.
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
-    "rule", quick(sorted(set(registry.members("rule")) - {"fltrust", "learned_weights"}), "mean", "krum")
+    "rule", in_ci(sorted(set(registry.members("rule")) - {"fltrust", "learned_weights"}), "mean", "krum")
 )
 def test_rules_merge_on_the_gpu(rule: str, on_both: Both) -> None:
     on_both(**peers(aggregation={"f": 1, "rule": rule}))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("rule", quick(["mean", "median"], "median"))
-@pytest.mark.parametrize("wrapper", quick(registry.members("rule_wrapper"), "variance_correction", "delta_sum"))
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=["pretended-bucketing-median", "pretended-history-mean", "pretended-variance_correction-median"]
+)
+@pytest.mark.parametrize("rule", ["mean", "median"])
+@pytest.mark.parametrize("wrapper", registry.members("rule_wrapper"))
 def test_rule_wrappers_merge_on_the_gpu(wrapper: str, rule: str, on_both: Both) -> None:
     aggregation = {"f": 1, "rule": rule, "wrappers": [wrapper]}
     model = {"name": "mlp", "norm": "batch", "hidden": [8]}
@@ -68,15 +71,15 @@ def test_rule_wrappers_merge_on_the_gpu(wrapper: str, rule: str, on_both: Both) 
     on_both(**peers(aggregation=aggregation, model=model, faults={"loss": 0.4}, gossip=graph))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("attack", quick(registry.members("attack"), "dissensus", "forged"))
+@pytest.mark.release
+@pytest.mark.parametrize("attack", in_ci(registry.members("attack"), "dissensus", "forged"))
 def test_attacks_on_single_inboxes_run_on_the_gpu(attack: str, on_both: Both) -> None:
     byzantine = {"clients": 3, "attack": attack, "per_neighbour": attack != "none"}
     on_both(**peers(aggregation={"f": 1, "rule": "median"}, byzantine=byzantine))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("attack", quick(["alie", "forged", "free_rider", "sign_flip"], "alie", "free_rider"))
+@pytest.mark.release
+@pytest.mark.parametrize("attack", in_ci(["alie", "forged", "free_rider", "sign_flip"], "alie", "free_rider"))
 def test_attacks_on_what_peers_send_run_on_the_gpu(attack: str, on_both: Both) -> None:
     on_both(**peers(aggregation={"f": 1, "rule": "median"}, byzantine={"clients": 3, "attack": attack}))
 
@@ -98,8 +101,10 @@ VARIANTS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("variant", quick(VARIANTS, "churn", "events"))
-@pytest.mark.parametrize("rule", quick(["mean", "median"], "median"))
+@pytest.mark.ci
+@pytest.mark.covering_set
+@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("rule", ["mean", "median"])
 def test_gossip_runs_on_the_gpu(rule: str, variant: str, on_both: Both) -> None:
     tables = VARIANTS[variant]
     aggregation = {"rule": rule, "f": 1, **tables.get("aggregation", {})}
@@ -109,9 +114,9 @@ def test_gossip_runs_on_the_gpu(rule: str, variant: str, on_both: Both) -> None:
         assert there.client_sha256 == here.client_sha256 or variant == "batch norm"  # a GPU packs the counters
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-0-False"])
 @pytest.mark.parametrize(("prototypes", "report"), [(0, False), (2, False), (0, True)])
-@pytest.mark.slow
-@pytest.mark.short(prototypes=0, report=False)
 def test_ggeur_floods_its_statistics_on_the_gpu(prototypes: int, report: bool, on_both: Both) -> None:
     wrapper = {"name": "ggeur", "prototypes": prototypes, "target": 20, "minimum_count": 2}
     training = {"block": 5, "wrappers": [wrapper]}
@@ -161,9 +166,9 @@ RESUMED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["rounds"])
 @pytest.mark.parametrize("variant", RESUMED)
-@pytest.mark.slow
-@pytest.mark.short(variant="rounds")
 def test_peers_resume_from_a_checkpoint(
     variant: str, tiny: Tiny, run_in: RunIn, gpu: torch.device, registered: Callable[..., Any]
 ) -> None:
@@ -196,8 +201,9 @@ class Watch(TorchDispatchMode):
         return made
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("clock", quick(["rounds", "events"], "rounds"))
+@pytest.mark.ci
+@pytest.mark.release(unless=["aggregation1-events"])
+@pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("aggregation", [{"wrappers": ["variance_correction"]}, {"rule": "krum", "f": 1}])
 def test_no_model_is_copied_to_the_host_during_a_round(
     aggregation: dict[str, Any],

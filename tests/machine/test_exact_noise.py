@@ -59,6 +59,7 @@ def test_skellam_probabilities_match_scipy(variance: float) -> None:
     np.testing.assert_allclose(found, ive(sizes, variance) * np.where(sizes, 2, 1), atol=1e-15)
 
 
+@pytest.mark.release(unless=["1", "3"])
 @pytest.mark.parametrize("parts", [1, 3, 100, 10_000])
 def test_skellam_noise_shares_add_up_to_the_full_noise(parts: int) -> None:
     """However small each of them is."""
@@ -82,6 +83,7 @@ def test_further_random_bits_break_ties_of_the_first_word(monkeypatch: pytest.Mo
         assert skellam(words, 2.0).tolist() == [size, -size]
 
 
+@pytest.mark.ci
 @given(st.floats(1e-6, 1e6), st.integers(0, 2**32))
 @settings(max_examples=100, deadline=None)
 def test_noisy_values_lie_on_a_grid_that_does_not_depend_on_the_data(deviation: float, seed: int) -> None:
@@ -93,6 +95,7 @@ def test_noisy_values_lie_on_a_grid_that_does_not_depend_on_the_data(deviation: 
         assert torch.equal(sent / step, (sent / step).round())
 
 
+@pytest.mark.ci
 def test_the_sum_of_many_noisy_values_is_exact() -> None:
     """So that it tells no more than the sum of the whole numbers does, in whatever order it was made."""
     parts = torch.stack([add_noise(torch.rand(20, dtype=torch.float64), 0.37) for _ in range(1000)])

@@ -109,10 +109,9 @@ def counted(experiment: Experiment, folder: Path, workers: int) -> tuple[list[Co
     return rounds, sizes[0]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [3, 0])
 @pytest.mark.parametrize("rule", ["flag", "mean"])
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_round_of_15_clients_keeps_its_budget(rule: str, workers: int, tiny: Tiny, tmp_path: Path) -> None:
     n = 15
     experiment = tiny(
@@ -127,7 +126,7 @@ def test_a_round_of_15_clients_keeps_its_budget(rule: str, workers: int, tiny: T
     assert counts.models(size) <= (2 + 2 * n if workers else 1), (counts.where("uploaded"), counts.where("downloaded"))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_copies_of_gossip_grow_with_the_edges(tiny: Tiny, tmp_path: Path) -> None:
     for peers in (8, 16):
         experiment = tiny(
@@ -144,7 +143,7 @@ def test_the_copies_of_gossip_grow_with_the_edges(tiny: Tiny, tmp_path: Path) ->
 SPSA = {"method": {"name": "spsa", "hash_every": 2}, "steps": None, "batch_size": 4}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [0, 2])
 def test_spsa_holds_the_weights_once_on_each_gpu(
     workers: int, tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -157,7 +156,7 @@ def test_spsa_holds_the_weights_once_on_each_gpu(
     assert not workers or not rounds[1].peaks["coordinator"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_spsa_on_a_gpu_resumes_to_the_hash_of_the_host(tiny: Tiny, tmp_path: Path, gpu: torch.device) -> None:
     experiment = tiny(training={**SPSA, "engine": "sequential"}, federation={"rounds": 4})
     measured_on_gpu = run(experiment.replace(training={"device": "cuda"}), tmp_path / "measured on the gpu")
@@ -168,6 +167,7 @@ def test_spsa_on_a_gpu_resumes_to_the_hash_of_the_host(tiny: Tiny, tmp_path: Pat
     assert resume(tmp_path / "gpu", rounds=4).sha256 == on_cpu.sha256
 
 
+@pytest.mark.ci
 def test_blocks_and_slices_follow_the_budget_and_not_the_card(tiny: Tiny) -> None:
     def cut(capacity: int, **training: Any) -> tuple[Any, Any]:
         settings = {"device": "cuda", "engine": "sequential", **training}

@@ -52,6 +52,7 @@ def evaluated(capacity: int) -> tuple[Tensor, int]:
         return model.evaluate(model.row_of(model.module), texts, texts)["loss"].cpu(), counts.peak
 
 
+@pytest.mark.ci
 def test_evaluation_holds_the_outputs_of_one_part_and_halves_it_on_a_full_gpu() -> None:
     part_bytes = 4 * VOCABULARY * chunked_evaluation.TOKENS
     losses, peak = evaluated(1 << 30)
@@ -98,6 +99,7 @@ def flatten_as_cudnn(layer: nn.RNNBase) -> None:
             weight.set_(weight.clone())  # type: ignore[call-overload]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("training", [{"engine": "sequential"}, {"method": "spsa", "steps": None}])
 def test_an_lstm_that_flattens_its_parameters_learns_the_same(
     training: dict[str, Any], tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
@@ -131,7 +133,7 @@ class RoundsLikeTf32(pretended.PretendedGpu):
             result.held.view(torch.int32).bitwise_and_(-1 << 13)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_cached_outputs_of_frozen_layers_stay_with_their_device_and_precision(
     tiny: Tiny, run_in: RunIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +165,7 @@ def test_a_loss_copies_nothing_from_the_host_and_agrees_with_it(loss: Callable[[
         torch.testing.assert_close(gradient.cpu(), expected)
 
 
+@pytest.mark.ci
 def test_a_coordinator_without_a_gpu_builds_a_run_for_gpu_workers(tiny: Tiny) -> None:
     experiment = tiny(training={"device": "cuda"}, runtime={"backend": "ray"})
     coordinator = Federation(experiment)

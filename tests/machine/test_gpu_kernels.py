@@ -83,6 +83,7 @@ def test_other_errors_leave_strict_mode_on() -> None:
     assert not torch.is_deterministic_algorithms_warn_only_enabled()
 
 
+@pytest.mark.ci
 @given(st.integers(1, 3), st.integers(1, 9), st.integers(1, 9), st.integers(0, 99))
 def test_affine_is_deterministic_on_a_gpu_and_equals_grid_sample(
     channels: int, height: int, width: int, seed: int
@@ -131,7 +132,8 @@ STEPS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["smoothing"])
 @pytest.mark.parametrize("case", STEPS)
 def test_steps_of_fedgen_are_recorded_with_the_same_bits(case: str, tiny: Tiny) -> None:
     training = {"device": "cuda", "engine": "vmap", "steps": 4, **STEPS[case].get("training", {})}
@@ -150,6 +152,7 @@ def test_steps_of_fedgen_are_recorded_with_the_same_bits(case: str, tiny: Tiny) 
     assert launches[1] < launches[0]
 
 
+@pytest.mark.ci
 def test_spsa_measures_in_the_working_row_and_restores_it_after_an_error(tiny: Tiny) -> None:
     with Tracer() as tracer:
         training = {"device": "cuda", "method": "spsa", "steps": None}

@@ -61,6 +61,7 @@ def notes(result: Result, event: str) -> list[str]:
     return [line["reason"] for line in map(json.loads, lines) if line.get("event") == event]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_fewer_clients_train_at_once_and_all_of_them_take_part(
     mode: str, tiny: Tiny, run_in: RunIn, lacking: Lacking
@@ -78,12 +79,14 @@ def test_fewer_clients_train_at_once_and_all_of_them_take_part(
     assert not notes(result, "failed")
 
 
+@pytest.mark.ci
 def test_a_gpu_without_memory_for_one_client_ends_the_run(tiny: Tiny, run_in: RunIn, lacking: Lacking) -> None:
     lacking(0)
     with pytest.raises(RunFailed, match=r"one client.*training\.batch_size"):
         run_in(tiny(training={"engine": "stacked"}), "none")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("work", ["fedgen.aggregation.median.Median.aggregate", "fedgen.models.model.Model.evaluate"])
 def test_out_of_memory_outside_training_ends_the_run_with_advice(
     work: str, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
@@ -155,6 +158,8 @@ def test_the_limit_of_clients_at_once_never_grows() -> None:
     assert stack.most == 4
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(("capacity", "workers"), [(8_000_000_000, 11), (1_000_000_000, 1), (700_000, 1)])
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 def test_workers_per_gpu_follow_from_the_memory_of_the_method(
@@ -224,8 +229,7 @@ Vmap.train = limited
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_workers_restart_with_more_memory_each(
     user_module: Callable[[str, str], Path],
     tiny: Tiny,

@@ -66,6 +66,7 @@ def test_the_same_random_words_give_the_same_noise_as_on_the_host(
     np.testing.assert_array_equal(numbers, exact_noise.discrete_normal(deviation, 20_000))
 
 
+@pytest.mark.ci
 def test_secret_noise_of_a_gpu_is_normal_and_ignores_all_seeds() -> None:
     def drawn() -> torch.Tensor:
         with torch.random.fork_rng():
@@ -92,7 +93,7 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_a_step_uploads_no_noise(case: str, tiny: Callable[..., Experiment]) -> None:
     """Only indices of samples and, for secret noise, a key and two small tables."""

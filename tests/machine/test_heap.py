@@ -29,6 +29,7 @@ print(given > 40 << 20, abs(own.usual_bytes / worker.resident_bytes() - 1) < 0.1
 """
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
 def test_freed_memory_between_results_is_returned_to_the_system(tmp_path: Path) -> None:
     """In a process of its own, as one that has free memory does not grow."""
@@ -78,7 +79,7 @@ print((max(sizes[1:]) - before - sum(each.nbytes for each in small)) / (4 * WEIG
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
 def test_reading_the_models_of_all_peers_takes_the_memory_of_a_few(tmp_path: Path) -> None:
     done = forked.python(ROWS, tmp_path)

@@ -121,7 +121,7 @@ ORDINARY = {
     "jvp": lambda layer, x: torch.func.jvp(layer, (x,), (x,)),
     "autocast": under_autocast,
     "float64": lambda layer, x: layer.double()(x.double()),
-    "compile": pytest.param(lambda layer, x: torch.compile(layer, backend="eager")(x), marks=pytest.mark.extra),
+    "compile": pytest.param(lambda layer, x: torch.compile(layer, backend="eager")(x), marks=pytest.mark.ci),
 }
 
 
@@ -198,7 +198,7 @@ def with_lora_of_peft(module):
     return peft.get_peft_model(module, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True)).eval()
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("adapt", [lambda module: module, with_our_lora, with_lora_of_peft])
 def test_conv1d_and_adapted_layers_take_the_kernel(adapt, kernel_calls):
     module, ids = adapt(gpt2()), torch.randint(50, (2, 16))
@@ -216,7 +216,7 @@ def frozen_body():
     return nn.Sequential(body.requires_grad_(False), nn.Linear(64, 10))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_hash_does_not_depend_on_the_cache_of_frozen_layers(tiny, kernel_calls, tmp_path):
     def sha256(name, folder):
         model = {"name": f"{__name__}:frozen_body", "frozen_dropout": False}
@@ -236,7 +236,7 @@ def encoder():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 2048), nn.Tanh(), nn.Linear(2048, 64))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("has_statistics", [True, False])
 def test_a_run_on_embeddings_of_the_plain_kernel_resumes(has_statistics, tiny, kernel_calls, tmp_path, monkeypatch):
     dataset = {"name": "encoded", "dataset": "digits", "encoder": f"{__name__}:encoder"}
@@ -278,7 +278,7 @@ def run(kind, folder, data_dir):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_caches_of_0_10_change_no_hash_and_its_runs_resume(kernel_calls, user_module, tmp_path, tmp_path_factory):
     user_module("caching", CACHING)
     program = "import caching\nfor kind in 'encoded', 'frozen': caching.run(kind, f'stored {kind}', 'old')"

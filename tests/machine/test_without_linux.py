@@ -35,6 +35,7 @@ def linux_calls(source: str) -> list[str]:
     return names + [fragment for fragment in FRAGMENTS if fragment in source]
 
 
+@pytest.mark.ci
 def test_only_one_module_uses_calls_of_linux() -> None:
     files = {path.resolve() for folder in ("fedgen", "clients", "server") for path in (ROOT / folder).rglob("*.py")}
     found = {path.relative_to(ROOT).as_posix(): linux_calls(path.read_text()) for path in files}
@@ -119,7 +120,7 @@ def expected_sha256(tmp_path: Path) -> str:
     return run(experiment.replace(runtime={"backend": "serial"}, tracking={"report": False}), tmp_path / "real").sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_serial_run_and_report(expected_sha256: str, tmp_path: Path) -> None:
     fedgen(tmp_path, "run", "experiment.toml", "--out", "run", "--set", "tracking.report=false")
     assert sha256_of(tmp_path / "run") == expected_sha256
@@ -127,14 +128,14 @@ def test_serial_run_and_report(expected_sha256: str, tmp_path: Path) -> None:
     assert expected_sha256[:12] in (tmp_path / "run/report.html").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_run_on_a_local_ray(expected_sha256: str, tmp_path: Path) -> None:
     output = fedgen(tmp_path, "run", "experiment.toml", "--out", "run", "--set", "runtime.workers=1")
     assert re.search(r"\bray\b.*Linux", output)
     assert sha256_of(tmp_path / "run") == expected_sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_sweep_in_spawned_processes(expected_sha256: str, tmp_path: Path) -> None:
     fedgen(tmp_path, "sweep", "experiment.toml", "--seeds", "2", "--runs-at-once", "1", "--out", "study")
     hashes = {sha256_of(folder) for folder in (tmp_path / "study/runs").iterdir()}

@@ -65,12 +65,23 @@ def table(folder):
     return {"dataset": {"name": "table", "path": str(folder / "people.csv"), "label": "label"}, "clients": 4}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "fedsyn-custom",
+        "servergen-vectors",
+        "servergen-table",
+        "ggeur-table",
+        "flag-built-in",
+        "spsa-pretrained",
+        "variance_correction-pretrained",
+    ]
+)
 @pytest.mark.parametrize(
     ("method", "case"),
     [(method, case) for method in METHODS for case in ("built-in", "vectors", "table", "custom")]
     + [
-        pytest.param(method, "pretrained", marks=pytest.mark.transformers)
+        pytest.param(method, "pretrained", marks=pytest.mark.needs("hub"))
         for method in ("spsa", "flag", "variance_correction")
     ],
 )
@@ -100,6 +111,7 @@ def test_a_written_start_that_the_model_cannot_take_is_refused(tmp_path):
         run(tmp_path, data=vectors(), training={"wrappers": [{"name": "ggeur", "start": "ridge"}]})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_rule_implies_that_spsa_shares_its_directions(mode, tmp_path):
     result = run(tmp_path, data=vectors(), federation={"mode": mode}, **METHODS["spsa"], **METHODS["flag"])
@@ -124,6 +136,7 @@ def test_a_gan_is_evaluated_less_often_unless_the_user_or_a_stored_study_says_ot
     assert kept["federation"]["evaluate_every"] == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("standardise", [False, True])
 def test_tiny_inputs_get_the_advice_to_standardise(mode, standardise, tmp_path):
@@ -133,6 +146,7 @@ def test_tiny_inputs_get_the_advice_to_standardise(mode, standardise, tmp_path):
     assert (result.metrics["accuracy"] > 0.8) == standardise
 
 
+@pytest.mark.ci
 def test_spsa_whose_loss_rises_on_tiny_inputs_gets_the_advice_to_standardise(tmp_path):
     result = run(tmp_path, rounds=12, data=vectors(scale=0.001), model=head(), **METHODS["spsa"])
     assert not missing(result.message, "has risen", "data.standardise")
@@ -146,8 +160,8 @@ def test_inputs_of_unequal_sizes_get_the_advice_to_standardise(tmp_path):
     assert not missing(result.message, "unequal sizes", "data.standardise")
 
 
-@pytest.mark.extra
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize(("trained", "is_advised"), [("all", True), ("head", False)])
 def test_spsa_says_that_its_rate_for_all_weights_is_low(trained, is_advised, models, tmp_path):
     result = run(

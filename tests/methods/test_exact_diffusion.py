@@ -53,6 +53,7 @@ def weights_of(result):
     return torch.cat([result.model(client=peer).weight.detach() for peer in range(PEERS)])
 
 
+@pytest.mark.release
 def test_peers_reach_the_common_optimum_with_the_bytes_of_plain_gossip(run_in):
     optimum = torch.linalg.lstsq(X.flatten(0, 1), Y.flatten()).solution
     plain, exact = (
@@ -62,6 +63,7 @@ def test_peers_reach_the_common_optimum_with_the_bytes_of_plain_gossip(run_in):
     assert exact.records[-1].bytes == plain.records[-1].bytes
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "tables",
     [
@@ -77,6 +79,7 @@ def test_peers_reach_the_optimum_in_spite_of(tables, run_in):
     assert (weights_of(result) - optimum).abs().max() < 0.02
 
 
+@pytest.mark.ci
 def test_the_model_that_a_peer_pulls_after_an_absence_does_not_enter_its_correction():
     federation = Federation(regression(EXACT, 9))
     method, peers = federation.method, torch.arange(PEERS)
@@ -123,6 +126,7 @@ def test_a_constant_gain_under_attack_gets_a_warning(given, warns, tiny):
     assert any(isinstance(note, WarningNote) and "half_life" in note for note in notes) == warns
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "words"),
     [
@@ -142,7 +146,7 @@ def test_unsound_combinations_are_refused(tables, words, tiny, run_in):
         run_in(tiny(training={"method": EXACT}, federation={"mode": "gossip"}).replace(**tables))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_optimisers_of_the_example_beat_plain_gossip(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
     import gossip_optimisers as example

@@ -116,6 +116,8 @@ def pulled_to(shares: np.ndarray[Any, Any], pull: np.ndarray[Any, Any]) -> np.nd
 # SCAFFOLD: the gradient goes to 0. In float32 w is known to 1e-7 of its size, and the gradient with it.
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["samples-1"])
 @pytest.mark.parametrize(("weights", "cohort"), [("samples", 1), ("samples", 3), ("equal", 2), ("samples", 5)])
 def test_scaffold_reaches_the_optimum_for_any_cohort(weights: str, cohort: int, played: Callable[..., Result]) -> None:
     result = played(
@@ -126,7 +128,7 @@ def test_scaffold_reaches_the_optimum_for_any_cohort(weights: str, cohort: int, 
     assert gradient(model_of(result), shares_of(weights)) < 1e-5
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 def test_feddyn_reaches_the_optimum_with_a_part_of_the_clients(weights: str, played: Callable[..., Result]) -> None:
     result = played(
@@ -137,7 +139,7 @@ def test_feddyn_reaches_the_optimum_with_a_part_of_the_clients(weights: str, pla
     assert gradient(model_of(result), shares_of(weights)) < 1e-5
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 def test_the_servers_control_is_the_mean_of_the_clients(weights: str, played: Callable[..., Result]) -> None:
     """After every round, with clients that were never admitted at zero."""
@@ -156,7 +158,7 @@ def test_the_servers_control_is_the_mean_of_the_clients(weights: str, played: Ca
         np.testing.assert_allclose(loaded[0].state["control"].numpy(), shares_of(weights) @ controls, atol=1e-6)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 def test_scaffold_reaches_the_optimum_of_the_others_if_a_client_is_always_rejected(
     weights: str, played: Callable[..., Result]
@@ -173,6 +175,7 @@ def test_scaffold_reaches_the_optimum_of_the_others_if_a_client_is_always_reject
     assert gradient(model_of(result), shares_of(weights)) > 0.1
 
 
+@pytest.mark.ci
 def test_scaffold_stays_finite_at_a_learning_rate_of_zero(played: Callable[..., Result]) -> None:
     """A learning rate of 0 divides nothing by 0."""
     schedule = {"name": "cosine", "rounds": 3}
@@ -184,7 +187,8 @@ def test_scaffold_stays_finite_at_a_learning_rate_of_zero(played: Callable[..., 
 # Local SGD: each client moves a share of its way, 1 - (1 - lr a_i)^K; FedProx a share of another way.
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["{'name': 'adam', 'tau': 1.0, 'lr': 0.5}-samples"])
 @pytest.mark.parametrize(
     ("server", "weights"),
     [
@@ -209,7 +213,7 @@ def test_federated_averaging_converges_to_where_its_updates_cancel(
     )
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_fedprox_converges_to_where_its_updates_cancel(played: Callable[..., Result]) -> None:
     """A step contracts the way to (a_i b_i + mu w) / (a_i + mu) by 1 - lr (a_i + mu)."""
     mu = 0.7
@@ -219,7 +223,7 @@ def test_fedprox_converges_to_where_its_updates_cancel(played: Callable[..., Res
     np.testing.assert_allclose(model_of(result), pulled_to(shares_of("samples"), pull), atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_worker_momentum_has_the_fixed_point_of_local_sgd(played: Callable[..., Result]) -> None:
     federation = {"rounds": 220, "cohort": 5, "evaluate_every": 220}
     plain, wrapped = (
@@ -241,7 +245,7 @@ def way(steps: float, curvature: float, momentum: float) -> float:
     return place
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_fednova_converges_to_where_its_normalised_updates_cancel(
     momentum: float, played: Callable[..., Result]
@@ -272,7 +276,7 @@ def kept_of(result: Result, name: str) -> np.ndarray[Any, Any]:
     return loaded[0].clients.take(torch.arange(5))[name].double().numpy()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_ditto_converges_between_the_optimum_of_a_client_and_the_global_model(played: Callable[..., Result]) -> None:
     """At (a_i b_i + strength w) / (a_i + strength); the global model is that of local SGD, bit for bit."""
     methods = {"ditto": {"name": "ditto", "strength": 0.6}, "sgd": "sgd"}
@@ -284,7 +288,7 @@ def test_ditto_converges_between_the_optimum_of_a_client_and_the_global_model(pl
     np.testing.assert_allclose(kept_of(ditto, "personal_model"), expected, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["fedbn", {"name": "fedrep", "head_epochs": 10}], ids=["fedbn", "fedrep"])
 def test_personal_parameters_reach_the_client_optima_and_shared_ones_the_global_fixed_point(
     method: Any, played: Callable[..., Result]
@@ -303,7 +307,7 @@ def test_personal_parameters_reach_the_client_optima_and_shared_ones_the_global_
 # Gossip: among peers that all hear one another, one exact step between averages leads to the optimum.
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("wrapper", ["", "variance_correction", "delta_sum"])
 def test_gossip_converges_to_the_optimum(wrapper: str, played: Callable[..., Result]) -> None:
     result = played(

@@ -15,6 +15,7 @@ from fedgen.federation import Federation
 LOCAL = {"method": "local", "steps": 2, "batch_size": 2000, "optimizer": {"lr": 0.5}}
 
 
+@pytest.mark.ci
 def test_each_client_descends_on_its_own_samples_without_traffic(tiny, run_in):
     experiment = tiny(data={"clients": 3, "partition": "dirichlet"}, training=LOCAL, federation={"cohort": 3})
     result, federation = run_in(experiment), Federation(experiment)
@@ -38,6 +39,7 @@ def test_each_client_descends_on_its_own_samples_without_traffic(tiny, run_in):
         result.predict(x[:1])
 
 
+@pytest.mark.ci
 def test_the_card_of_a_client_names_its_local_test_set(tiny, run_in, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *_: None)  # tracing takes seconds
     result = run_in(tiny(data={"client_test": 0.2}, training=LOCAL))

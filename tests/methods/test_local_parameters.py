@@ -41,7 +41,8 @@ def experiment(training=None, **tables):
     return scans.experiment(RATINGS, RATINGS, RATINGS, model=model, training=training, **tables)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["fit"])
 @pytest.mark.parametrize(
     "tables",
     [
@@ -68,7 +69,7 @@ def test_user_embeddings_are_trained_and_never_sent(tables, run_in):
         assert result.records[0].bytes.up == result.records[0].bytes.down == 3 * 10 * 4
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_attacker_cannot_reach_them_through_a_buffer(run_in):
     result = run_in(experiment(federation={"buffer": 2}, byzantine={"attack": "gaussian", "clients": 1}))
     assert torch.equal(result.model().user, Recommender().user)

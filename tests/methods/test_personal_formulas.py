@@ -1,6 +1,7 @@
 """Whole runs of Ditto and FedRep with partial cohorts, against plain loops."""
 
 import numpy as np
+import pytest
 import torch
 from small_runs import DATA, INITIAL, LR, SIZES, assert_close, cohorts_of, final_state, small_experiment, update_of
 from torch import nn
@@ -14,6 +15,7 @@ def assert_client_state(result, name, expected_by_client):
     assert_close(found, list(expected_by_client.values()))
 
 
+@pytest.mark.ci
 def test_ditto_pulls_each_personal_model_towards_the_received_one(run_in):
     result = run_in(small_experiment(training={"method": {"name": "ditto", "strength": 0.7}, "epochs": 2}))
     model, personal = INITIAL, {}
@@ -31,6 +33,7 @@ def test_ditto_pulls_each_personal_model_towards_the_received_one(run_in):
     assert_client_state(result, "personal_model", personal)
 
 
+@pytest.mark.ci
 def test_fedrep_trains_the_clients_head_and_then_the_body(run_in):
     network = nn.Sequential(nn.Linear(4, 2), nn.Tanh(), nn.Linear(2, 3))
     body, head = slice(0, 10), slice(10, 19)

@@ -35,6 +35,7 @@ def test_scaffolds_control_takes_as_much_of_the_clip_as_the_update(work, tiny):
     torch.testing.assert_close(sent.rows.norm(dim=1), torch.full((4,), 0.01))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("work", [{"steps": 3}, {"steps": None, "epochs": 2}])
 def test_scaffold_is_unchanged_by_a_mechanism_that_neither_clips_nor_adds_noise(work, tiny, run_in):
     tables = {"training": {"method": "scaffold", **work}, "federation": {"rounds": 3, "cohort": 12}}
@@ -53,6 +54,7 @@ def test_local_layers_are_not_sent_and_take_no_share_of_the_clip(method, tiny):
     assert not sent.rows[:, size:].any()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("privacy", [{"epsilon": 8.0}, {"release": "local"}, {"release": "central"}])
 def test_the_private_global_model_keeps_its_initial_local_layers(privacy, tiny, run_in):
     experiment = tiny(model=MLP, training={"method": "fedrep"}, privacy={**privacy, "noise": "repeatable"})
@@ -62,6 +64,7 @@ def test_the_private_global_model_keeps_its_initial_local_layers(privacy, tiny, 
     assert any("data.client_test" in note for note in notes(Federation(experiment)) if isinstance(note, WarningNote))
 
 
+@pytest.mark.ci
 def test_sample_level_privacy_clips_and_noises_the_local_head(tiny):
     def head_change(**privacy):
         privacy |= {"unit": "sample", "noise": "repeatable"}
@@ -73,7 +76,7 @@ def test_sample_level_privacy_clips_and_noises_the_local_head(tiny):
     assert head_change(epsilon=0.5, clip=1e-3) > 2 * clipped
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("compression", "cohort"), [("qsgd", 12), ("top_k", 3)])
 def test_compressed_scaffold_learns_as_well_as_fedavg(compression, cohort, tiny, run_in):
     def accuracy(method):

@@ -97,6 +97,7 @@ MODULES: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] = 
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", MODULES)
 def test_outputs_and_gradients_are_those_of_the_module_itself(name: str) -> None:
     torch.manual_seed(0)
@@ -197,6 +198,7 @@ def test_outputs_that_training_changes_are_not_cached() -> None:
     assert [call.path for call in find_cacheable_layers(trained(normalising, "2"), torch.randn(8, 4)).calls] == ["0"]
 
 
+@pytest.mark.ci
 def test_frozen_layers_with_dropout_are_cached_in_training_only_if_it_is_disabled() -> None:
     torch.manual_seed(0)
     module, x = trained(Texts(dropout=0.5), "layers.2", "head"), ids()
@@ -250,7 +252,8 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["one byte"])
 @pytest.mark.parametrize("case", CASES)
 def test_runs_with_and_without_the_cache_reach_the_same_metrics(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -264,6 +267,7 @@ def test_runs_with_and_without_the_cache_reach_the_same_metrics(
         assert value is None or kept.metrics[name] == pytest.approx(value, rel=0.02, abs=0.01), name
 
 
+@pytest.mark.ci
 def test_a_note_reports_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
     assert not missing(note, "once for each sample", "115 kB")
@@ -271,7 +275,7 @@ def test_a_note_reports_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch
     assert any(not missing(note, "115 kB in each worker", "50.0 kB in memory") for note in notes(Federation(small())))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_workers_have_the_hash_of_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: True)  # one begun anew would keep large layers alone
     hashes = {

@@ -73,6 +73,7 @@ class Decaying(LocalSgd):
         return super().client_update(broadcast, block)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "training", [{"fit": trains_and_freezes_again}, {"fit": writes_and_fails}, {"method": Decaying}]
 )
@@ -93,6 +94,7 @@ class Drifting(nn.Module):
         return self.linear(x.flatten(1) - self.offset)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("aggregates", [True, False])
 def test_a_frozen_parameter_that_the_module_changes_is_aggregated_or_reset_for_each_client(aggregates, tiny, run_in):
     model = {"name": Drifting, "aggregate_changes": aggregates}
@@ -103,6 +105,7 @@ def test_a_frozen_parameter_that_the_module_changes_is_aggregated_or_reset_for_e
     assert "'offset'" in (whole.folder / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_the_checks_before_a_run_leave_the_frozen_weights_of_a_gan_unchanged(tiny):
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8, "trained": "lora"}
     experiment = tiny(model=gan, training={"method": "fedsyn"}, federation={"cohort": 1.0})

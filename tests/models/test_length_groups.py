@@ -92,7 +92,7 @@ CASES = {
 }
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("micro_batch_size", [None, 4])
 @pytest.mark.parametrize("case", CASES)
 def test_gradient_and_metrics_are_those_of_the_whole_batch(case, micro_batch_size, folder, monkeypatch):
@@ -116,7 +116,7 @@ def test_gradient_and_metrics_are_those_of_the_whole_batch(case, micro_batch_siz
     torch.testing.assert_close(model.evaluate(*samples), plain.evaluate(*samples), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_both_passes_of_spsa_use_the_same_groups(folder, monkeypatch):
     training = {"method": "spsa", "steps": None, "keep_optimizer": None, "optimizer": {"name": "sgd", "lr": 1e-4}}
     experiment = experiment_of(folder, "llama", LONG_CHATS, training)
@@ -131,8 +131,8 @@ def test_both_passes_of_spsa_use_the_same_groups(folder, monkeypatch):
     torch.testing.assert_close(grouped.metrics, whole.metrics)
 
 
-@pytest.mark.transformers
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_the_hash_does_not_depend_on_the_workers(folder, tmp_path):
     experiment = experiment_of(folder, "masked", LONG_TEXTS, {"block": 1}).replace(data={"clients": 2})
     on_workers = experiment.replace(runtime={"backend": "processes", "workers": 2})
@@ -143,7 +143,7 @@ def centred_loss(outputs, targets):
     return functional.cross_entropy(outputs - outputs.mean(0), targets, reduction="none")
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_custom_loss_and_a_further_term_get_whole_batches(folder):
     federation = Federation(experiment_of(folder, "masked", LONG_TEXTS, loss=centred_loss))
     assert not federation.learner.model.ignores_padding
@@ -153,7 +153,7 @@ def test_a_custom_loss_and_a_further_term_get_whole_batches(folder):
     assert shapes[-1][0] == len(LENGTHS)
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_head_on_cached_layers_gets_whole_batches(folder):
     trained = {"name": "names", "patterns": ["*classifier*"]}
     model = Federation(experiment_of(folder, "sentiment", LONG_TEXTS, trained=trained)).learner.model
@@ -161,7 +161,7 @@ def test_a_head_on_cached_layers_gets_whole_batches(folder):
     assert not model.ignores_padding
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_the_frozen_layers_of_an_object_for_chats_are_found_on_a_few_tokens(folder, monkeypatch):
     import peft
     import transformers
@@ -178,7 +178,8 @@ def test_the_frozen_layers_of_an_object_for_chats_are_found_on_a_few_tokens(fold
     assert federation.learner.model.frozen.uncached == on_whole_rows.uncached != ()
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 def test_an_object_with_adapters_in_all_blocks_is_grouped_and_not_cached(folder):
     import peft
     import transformers
@@ -213,7 +214,7 @@ ARCHITECTURES = {
 }
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("kind", ARCHITECTURES)
 def test_only_models_that_ignore_padding_are_grouped(kind):
     options, expected = ARCHITECTURES[kind]
@@ -227,7 +228,7 @@ READING_THE_WIDTH = {
 }
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("kind", READING_THE_WIDTH)
 def test_a_model_that_masks_padding_but_pools_over_it_keeps_whole_batches(kind):
     import transformers
@@ -239,7 +240,7 @@ def test_a_model_that_masks_padding_but_pools_over_it_keeps_whole_batches(kind):
     assert not ignores_padding(module, TOKENS)
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_rounding_does_not_count_as_reading_padding(dtype):
     assert ignores_padding(classifier("bert", num_hidden_layers=4).to(dtype), TOKENS)
@@ -250,7 +251,7 @@ class Centred(nn.Linear):
         return super().forward(x - x.mean(0))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("head", [Centred(16, 2), nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 2))])
 def test_a_head_that_may_mix_samples_keeps_whole_batches(head):
     module = classifier("bert")
@@ -259,7 +260,7 @@ def test_a_head_that_may_mix_samples_keeps_whole_batches(head):
     assert not ignores_padding(nn.Sequential(nn.Embedding(30, 4)), TOKENS)
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_predictions_keep_their_order(folder, tmp_path):
     result = run(experiment_of(folder, "masked", LONG_TEXTS).replace(federation={"rounds": 1}), tmp_path / "run")
     texts = [line.partition(",")[0] for line in (folder / "long.csv").read_text().splitlines()[1:]]
@@ -273,7 +274,7 @@ def test_predictions_keep_their_order(folder, tmp_path):
     assert len(shapes) == 1, "the trial would cost more than it saves"
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_the_logits_of_an_evaluation_follow_the_vocabulary(folder, monkeypatch):
     federation = Federation(experiment_of(folder, "llama", LONG_CHATS))
     model, dataset = federation.learner.model, federation.dataset
@@ -286,7 +287,7 @@ def test_the_logits_of_an_evaluation_follow_the_vocabulary(folder, monkeypatch):
         assert max(rows * width for rows, width in shapes) <= 64
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_large_embedding_alone_does_not_shrink_the_parts_of_an_evaluation():
     import transformers
 
@@ -325,7 +326,8 @@ def evaluate(model, loader, context):
     return {"one": 1.0}
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["masked-data0-fit", "llama-data1-fit"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("function", [compute_loss, fit])
 @pytest.mark.parametrize(("name", "data"), [("masked", LONG_TEXTS), ("llama", LONG_CHATS)])
 def test_custom_training_gets_batches_that_end_at_their_longest_row(function, name, data, folder, tmp_path):

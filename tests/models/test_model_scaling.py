@@ -182,6 +182,8 @@ def asymmetric(outputs, targets):
     return torch.where(error < 0, 1.5, 1.0) * error**2
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["changes3", "changes9"])
 @pytest.mark.parametrize(
     "changes",
     [
@@ -214,6 +216,7 @@ def test_a_run_starts_as_the_function_of_a_lone_file_and_trains_stably(changes, 
     assert np.mean(errors**2) < 0.05 * PRICE.var()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("written", [(True, "default"), (True, False), (False, "default"), (False, True)])
 def test_a_run_starts_as_the_earlier_function_on_other_rows(written, tmp_path):
     slow = {"optimizer": {"lr": 1e-5}}
@@ -224,6 +227,7 @@ def test_a_run_starts_as_the_earlier_function_on_other_rows(written, tmp_path):
     torch.testing.assert_close(run(later, tmp_path / "later").model()(X), earlier.model()(X), rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.ci
 def test_the_advice_for_a_saved_state_keeps_its_function(first, tmp_path):
     save_file(first[1].model().state_dict(), tmp_path / "state.safetensors")
     later = first[0].replace(model={"weights": str(tmp_path / "state.safetensors")})
@@ -234,6 +238,7 @@ def test_the_advice_for_a_saved_state_keeps_its_function(first, tmp_path):
     assert min(advised.initial_metrics["r_squared"], advised.metrics["r_squared"]) > 0.95
 
 
+@pytest.mark.ci
 def test_a_saved_state_passes_on_the_units_of_its_targets(tmp_path):
     experiment = houses(tmp_path / "t.csv", data={"standardise": True, "standardise_targets": True}, rounds=2)
     model = run(experiment, tmp_path / "first").model()
@@ -252,6 +257,7 @@ def test_the_statistics_of_the_targets_stay_unless_they_are_far_off(targets, kee
     assert run(later, tmp_path / "run").metrics["r_squared"] > 0.95
 
 
+@pytest.mark.ci
 def test_a_robust_fit_starts_as_itself_and_stays_stable_under_the_squares_of_its_outliers(tmp_path):
     targets = np.where(np.arange(400) % 30, PRICE, 30 * PRICE)
     robust = run(houses(tmp_path / "t.csv", targets, model={"loss": "huber", "hidden": [128]}), tmp_path / "robust")
@@ -261,6 +267,7 @@ def test_a_robust_fit_starts_as_itself_and_stays_stable_under_the_squares_of_its
     assert run(later, tmp_path / "run").metrics["r_squared"] > -0.2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("unit", [1, 1e-8])
 def test_compute_loss_continues_under_an_absolute_error_in_any_units(unit, tmp_path):
     def absolute_error(model, batch):
@@ -291,6 +298,7 @@ def ancient(x, y):
     return Ancient().triggered(x, y)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", [Ancient, ancient])
 def test_an_attack_sees_and_changes_the_numbers_of_the_table(attack, tmp_path):
     result = run(classes(tmp_path / "t.csv", byzantine={"attack": attack, "clients": 1}), tmp_path / "run")
@@ -298,6 +306,7 @@ def test_an_attack_sees_and_changes_the_numbers_of_the_table(attack, tmp_path):
     assert result.metrics["accuracy"] > 0.85
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("scales_itself", [False, True])
 def test_compute_loss_gets_scaled_inputs_once(scales_itself, tmp_path):
     seen = []
@@ -312,6 +321,7 @@ def test_compute_loss_gets_scaled_inputs_once(scales_itself, tmp_path):
     assert all(seen)
 
 
+@pytest.mark.ci
 def test_the_advice_for_an_own_loop_works(tmp_path):
     def own_loop(model, loader, context):
         optimizer = context.optimizer(model)
@@ -328,6 +338,7 @@ def test_the_advice_for_an_own_loop_works(tmp_path):
 # Thresholds
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("loss", ["huber", nn.HuberLoss(delta=5000), nn.SmoothL1Loss(beta=100), "absolute_error"])
 def test_a_loss_with_a_threshold_learns_prices(loss, tmp_path):
     experiment = houses(tmp_path / "t.csv", model={"loss": loss, "hidden": [128]}, rounds=15)
@@ -351,6 +362,7 @@ def test_sgd_decays_by_default_where_errors_are_beyond_the_threshold(loss, train
     assert (resolved.schedule.name, resolved.optimizer.params["lr"]) == (schedule, lr)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"optimizer": {"lr": 0.05}}])
 def test_outliers_hardly_move_a_huber_fit(training, tmp_path):
     true = AREA / 10 + AGE / 30
@@ -415,6 +427,7 @@ def test_wide_and_normalised_models_do_not_diverge_at_the_default_rate(model, tm
     assert run(houses(tmp_path / "t.csv", model=SQUARES | model), tmp_path / "run").metrics["r_squared"] > 0.7
 
 
+@pytest.mark.release
 def test_a_script_and_a_study_can_ask_for_more_rounds_under_the_default_decay(tmp_path):
     short, long = (houses(tmp_path / "t.csv", model={"loss": "huber"}, rounds=rounds) for rounds in (2, 4))
     run(short, tmp_path / "run")

@@ -103,6 +103,7 @@ class Hooking(nn.Module):
         return self.head(features)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"compute_loss": compute_loss}], ids=["loss", "compute_loss"])
 @pytest.mark.parametrize("module", [Merging, Copying, Clipping, Hooking])
 def test_every_model_gets_the_loss_of_a_new_module(tiny, module, training):
@@ -130,7 +131,7 @@ def normalised():
     return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_a_clients_model_has_its_local_buffers_under_compute_loss(tiny, run_in, is_recorded):
     model = {"name": normalised, "local_tensors": ["1.*"]}
@@ -153,7 +154,7 @@ def compiled():
     return torch.compile(nn.Sequential(nn.Linear(4, 4), Copying()).requires_grad_(True), backend=backend)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_only_training_and_evaluation_compile(tiny, run_in):
     experiment = tiny(data=DATA, model={"name": compiled}, federation=EVERYONE)
@@ -164,7 +165,7 @@ def test_only_training_and_evaluation_compile(tiny, run_in):
     torch.compiler.reset()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_overlapping_trials_of_two_threads_leave_compilation_on():
     from torch._dynamo import eval_frame
 

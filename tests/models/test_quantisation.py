@@ -27,7 +27,7 @@ pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs t
 import transformers  # noqa: E402
 from peft_models import NF4, load_base, load_with_lora, tiny_7b_example  # noqa: E402
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 QLORA = {"trained": "lora", "quantisation": "nf4"}
 
@@ -51,9 +51,10 @@ def save_configuration(path, config):
 
 
 def slow(*values, id):
-    return pytest.param(*values, id=id, marks=pytest.mark.slow)
+    return pytest.param(*values, id=id, marks=pytest.mark.release)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "quantisation"), [("llama", "nf4"), ("llama-nf4", None)])
 def test_training_equals_a_plain_peft_loop(folder, tmp_path, name, quantisation):
     plain = load_with_lora(folder / "llama", "4-bit")
@@ -72,6 +73,7 @@ def test_training_equals_a_plain_peft_loop(folder, tmp_path, name, quantisation)
     torch.testing.assert_close(exported, peft.get_peft_model_state_dict(plain), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "data", "model"),
     [
@@ -96,6 +98,7 @@ def test_the_saved_model_and_the_exports_compute_what_was_trained(folder, tmp_pa
         fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "tables",
     [
@@ -121,14 +124,15 @@ def test_a_resumed_run_has_the_same_hash(folder, tmp_path, tables):
         assert fedgen.resume(tmp_path / "part", rounds=2).sha256 == whole.sha256
 
 
-@pytest.mark.slow
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_ray_worker_gives_the_serial_hash(folder, tmp_path):
     experiment = finetuning(folder, "llama", **QLORA)
     on_ray = fedgen.run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "ray")
     assert on_ray.sha256 == fedgen.run(experiment, tmp_path / "serial").sha256
 
 
+@pytest.mark.ci
 def test_the_gradients_of_each_sample_equal_those_of_autograd(folder):
     federation = Federation(finetuning(folder, "llama", **QLORA))
     model, x = federation.learner.model, federation.dataset.x[:2]
@@ -143,6 +147,7 @@ def test_the_gradients_of_each_sample_equal_those_of_autograd(folder):
     torch.testing.assert_close(gradients, torch.stack(expected), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.release
 def test_the_example_for_a_7b_model_runs_with_a_tiny_one(folder, tmp_path):
     result = fedgen.run(tiny_7b_example(folder, "cpu"), tmp_path / "run")
     assert result.state == "completed"
@@ -151,6 +156,7 @@ def test_the_example_for_a_7b_model_runs_with_a_tiny_one(folder, tmp_path):
     assert all(tensor.any() for tensor in adapter.values())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("saved", "named"),
     [
@@ -168,6 +174,7 @@ def test_other_quantised_folders_are_refused(folder, tmp_path, saved, named):
     assert not missing(str(refusal.value), named, "model.quantisation")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "model", "facts"),
     [
@@ -188,6 +195,7 @@ def test_settings_that_need_unquantised_weights_are_refused(folder, monkeypatch,
     assert not missing(str(refusal.value), *facts)
 
 
+@pytest.mark.ci
 def test_the_plan_counts_the_bytes_of_packed_weights(folder, tmp_path):
     sizes = {"vocab_size": 32, "hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 1}
     transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes)).save_pretrained(tmp_path)
@@ -200,7 +208,7 @@ def test_the_plan_counts_the_bytes_of_packed_weights(folder, tmp_path):
     assert memory_plan(federation).frozen_bytes == sum(tensor.nbytes for tensor in held)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_quantised_folder_is_planned_without_its_weights(folder, tmp_path):
     sizes = {"vocab_size": 32, "hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 1}
     saved = {"quant_method": "bitsandbytes", **NF4}
@@ -212,7 +220,7 @@ def test_a_quantised_folder_is_planned_without_its_weights(folder, tmp_path):
     assert plan.frozen_bytes / plan.frozen_weights == pytest.approx(0.52, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_plan_of_spsa_counts_a_micro_batch(folder):
     def step_bytes(**training):
         spsa = {"method": "spsa", "steps": None, "keep_optimizer": None, "optimizer": "sgd", **training}
@@ -227,8 +235,7 @@ LLAMAS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("size", "method", "quantisation", "most_gb"),
     [("7B", "sgd", "nf4", 7), ("7B", "spsa", "nf4", 7), ("7B", "spsa", None, 16), ("70B", "sgd", "nf4", 46)],
@@ -258,6 +265,7 @@ def test_the_planned_memory_of_llama(tmp_path, capsys, size, method, quantisatio
     assert max(peaks) <= most_gb
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "model"), [("llama", {**QLORA, "save_trained_only": True}), ("llama-nf4", {"trained": "lora"})]
 )
@@ -273,6 +281,7 @@ def test_predictions_keep_the_base_packed_and_equal_the_merged_model(folder, tmp
     assert len(fedgen.predict(result, ["w1"], max_new_tokens=2).texts) == 1
 
 
+@pytest.mark.release
 def test_spsa_computes_in_float16_and_gradients_are_refused(folder, tmp_path):
     experiment = tiny_7b_example(folder, "cpu").replace(training={"optimizer": {"lr": 1e-3}})
     half = experiment.replace(model={"frozen_dtype": "float16"})

@@ -42,6 +42,7 @@ def test_every_subset_has_a_case() -> None:
     assert {*SUBSETS, "shifts"} == set(registry.members("subset"))  # hub/test_shifts.py has models for that one
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SUBSETS)
 def test_a_subset_is_trained_and_exported_as_the_module_itself(
     name: str, tiny: Callable[..., Experiment], user_module: Callable[[str, str], Any]
@@ -70,6 +71,8 @@ def test_a_subset_is_trained_and_exported_as_the_module_itself(
     assert not torch.allclose(trained, start, atol=1e-3)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 @pytest.mark.parametrize("name", ["lora", "subspace"])
 def test_few_numbers_are_sent_and_many_weights_change(
@@ -105,6 +108,7 @@ class Tied(nn.Module):
         return self.head(self.second(self.first(x.flatten(1)).relu()).relu())  # type: ignore[no-any-return]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["lora", "subspace"])
 def test_shared_weights_stay_shared(
     name: str, tiny: Callable[..., Experiment], user_module: Callable[[str, str], Any]

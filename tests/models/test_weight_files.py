@@ -11,6 +11,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("prefix", ["", "module.", "_orig_mod.module."])
 def test_a_head_with_other_outputs_is_replaced(prefix: str, tmp_path: Path) -> None:
     experiment = Experiment(model={"name": "mlp", "hidden": [4]})

@@ -15,6 +15,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 
 
+@pytest.mark.ci
 def test_a_run_begins_where_another_ended(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], tmp_path: Path
 ) -> None:

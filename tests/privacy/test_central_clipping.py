@@ -6,7 +6,7 @@ import torch
 import fedgen
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_clip_above_the_gradients_of_servergen_changes_nothing(tiny, run_in):
     def sample(clip):
         experiment = tiny(

@@ -25,6 +25,7 @@ def trained(federation: Federation, clients: list[int], steps: PrivateSteps | No
     return trainer.train(federation.block(torch.tensor(clients), start, {}, 0)).rows
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", ["logistic", "mlp"])
 def test_without_noise_and_limits_the_steps_are_those_of_any_engine(
     model: str, tiny: Callable[..., Experiment]
@@ -38,6 +39,7 @@ def test_without_noise_and_limits_the_steps_are_those_of_any_engine(
         assert steps.step_counts == [3]
 
 
+@pytest.mark.ci
 def test_each_sample_is_drawn_by_poisson_sampling_and_clipped(federation: Federation) -> None:
     """One step: the sum of shortened gradients is at most clip times the samples that were drawn."""
     start = federation.method.initial_state(0)["model"]
@@ -61,6 +63,7 @@ def test_the_noise_has_the_size_that_the_ledger_counts(federation: Federation) -
     assert float(moved.std()) == pytest.approx(trainer.optimizer.lr * 3.0 * 0.5 / 16, rel=0.06)
 
 
+@pytest.mark.ci
 def test_each_client_is_charged_for_its_own_steps(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -74,6 +77,7 @@ def test_each_client_is_charged_for_its_own_steps(
     assert result.privacy["epsilon"]["sample"] == pytest.approx(8.0, rel=0.01)
 
 
+@pytest.mark.ci
 def test_a_client_that_fails_does_not_multiply_the_steps_of_its_block(tiny, monkeypatch):
     client_update = LocalSgd.client_update
 
@@ -91,6 +95,7 @@ def test_a_client_that_fails_does_not_multiply_the_steps_of_its_block(tiny, monk
     assert (list(failed), steps) == ([1], 3)
 
 
+@pytest.mark.ci
 def test_statistics_and_steps_share_one_epsilon(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     ggeur = {"name": "ggeur", "epsilon": 4.0, "clip": 6.0, "start": "none", "upload": "second_moment"}
     result = run_in(tiny(training={"wrappers": [ggeur], "steps": 1}, privacy=PRIVATE), "both")
@@ -101,12 +106,14 @@ def test_statistics_and_steps_share_one_epsilon(tiny: Callable[..., Experiment],
         Federation(tiny(training={"wrappers": [{**ggeur, "epsilon": 9.0}]}, privacy=PRIVATE))
 
 
+@pytest.mark.ci
 def test_peers_train_with_noise_too(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     result = run_in(tiny(privacy=PRIVATE, federation={"mode": "gossip", "rounds": 3}), "gossip")
     assert result.privacy is not None
     assert result.privacy["epsilon"]["sample"] == pytest.approx(8.0, rel=0.01)
 
 
+@pytest.mark.ci
 def test_no_client_reveals_its_number_of_samples_through_new_ones(tiny: Callable[..., Experiment]) -> None:
     """With a sample less, all others and the generated ones stay as they are."""
     ggeur = {"name": "ggeur", "epsilon": 4.0, "clip": 6.0, "start": "none", "upload": "second_moment", "target": 30}

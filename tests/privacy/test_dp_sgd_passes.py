@@ -107,6 +107,7 @@ def initial_module(federation):
     return federation.learner.model.module_at(federation.method.initial_state(0)["model"])
 
 
+@pytest.mark.ci
 def test_the_gradient_is_that_of_a_loop_that_clips_by_hand(tiny):
     federation = Federation(tiny(model={"name": Branching}, privacy=PRIVATE))
     assert federation.engine == "sequential"
@@ -121,6 +122,7 @@ def test_both_engines_take_the_same_steps(tiny):
     torch.testing.assert_close(*map(clipped_mean, by_engine))
 
 
+@pytest.mark.ci
 def test_dropout_is_secret_and_differs_between_samples(tiny):
     copies = TensorDataset(torch.ones(40, 64), torch.arange(40) % 10)
     data = {"train": copies, "test": copies, "clients": 1, "validation": 0.0}
@@ -137,6 +139,7 @@ def test_dropout_is_secret_and_differs_between_samples(tiny):
     assert not torch.equal(*secret)
 
 
+@pytest.mark.ci
 def test_a_run_with_dropout_resumes_to_the_same_hash(tiny, tmp_path):
     experiment = tiny(model={"name": with_dropout}, privacy=PRIVATE)
     whole = run(experiment, tmp_path / "whole")
@@ -190,7 +193,7 @@ def models(tmp_path_factory):
     return save_language_models(tmp_path_factory.mktemp("models"))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("task", ["tags", "classes", "next tokens"])
 def test_text_models_clip_the_mean_loss_of_each_record(task, models):
     records = [{key: value for key, value in each.items() if key != "token_type_ids"} for each in tagged(6)]
@@ -203,7 +206,7 @@ def test_text_models_clip_the_mean_loss_of_each_record(task, models):
     torch.testing.assert_close(clipped_mean(federation), clipped_by_hand(module, losses))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("data", [CHAT, TEXTS], ids=["chat", "tokenised"])
 def test_a_model_object_trains_with_its_dropout(data, models, tmp_path):
     import transformers
@@ -231,7 +234,8 @@ class Checkpointing(nn.Module):
         return self.head(checkpoint(self.block, x, use_reentrant=self.is_reentrant))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("privacy", [PRIVATE | {"clip": 1.0}, {}], ids=["private", "plain"])
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_checkpointed_activations_change_no_step(is_reentrant, privacy, tiny, run_in):

@@ -103,6 +103,7 @@ GAPS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("reason", "tables"), GAPS)
 def test_an_uncovered_leak_is_refused_with_a_target_epsilon_and_otherwise_noted(
     reason: str, tables: Any, private: Tiny
@@ -130,6 +131,7 @@ def test_a_mechanism_reports_its_own_uncovered_leaks(reason: str, tables: Any, p
     assert reason in gap
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [
@@ -146,6 +148,7 @@ def test_settings_that_the_noise_covers_keep_their_epsilon(tables: Any, private:
     assert not check_federation(private(**tables), begins=True).why_no_epsilon
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["training.proximal", "dataset digits", "optimizer sgd.momentum"])
 def test_unclassified_settings_and_components_get_no_epsilon(
     name: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
@@ -162,6 +165,7 @@ def test_every_omniscient_attack_is_classified_as_one() -> None:
         assert (row is allowlist.OMNISCIENT) == registry.declared_class("attack", name).omniscient, name
 
 
+@pytest.mark.ci
 def test_a_run_with_an_uncovered_leak_has_no_epsilon_and_a_stored_one_loses_it(
     private: Tiny, run_in: Callable[..., Result], tmp_path: Path
 ) -> None:
@@ -179,6 +183,7 @@ def test_a_run_with_an_uncovered_leak_has_no_epsilon_and_a_stored_one_loses_it(
     assert json.loads((fedgen.export(run.folder, tmp_path / "model") / "card.json").read_text())["privacy"] == "none"
 
 
+@pytest.mark.ci
 def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
     tiny: Tiny, run_in: Callable[..., Result], tmp_path: Path
 ) -> None:
@@ -188,6 +193,7 @@ def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
     assert {*card["metrics"]} == {"accuracy", "loss"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "training", "covers"),
     [
@@ -207,6 +213,7 @@ def test_noisy_statistics_do_not_cover_a_model_that_also_has_exact_ones(
     assert run.privacy["covers"] == covers
 
 
+@pytest.mark.ci
 def test_a_generator_under_a_release_does_not_know_the_label_counts(tiny: Tiny) -> None:
     gan = {"name": "gan", "networks": "mlp"}
     method: Any = Federation(tiny(model=gan, training={"method": "fedsyn"}, privacy=LOCAL)).method

@@ -38,7 +38,7 @@ def privacy_in(folder: Path) -> str:
     return " ".join(page.partition("noise multiplier")[0].split())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["ditto", "fedrep"])
 def test_server_side_noise_guarantees_nothing_for_a_personal_model(
     method: str, tiny: Tiny, run_in: Callable[..., Result], tmp_path: Path
@@ -55,7 +55,7 @@ def test_server_side_noise_guarantees_nothing_for_a_personal_model(
     assert not missing(privacy_in(run.folder), "global model", "not the clients")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("changes", "unit"),
     [
@@ -76,6 +76,7 @@ def test_noise_of_the_participants_is_in_their_own_models_too(
     assert own["privacy"]["epsilon"][unit] == run.privacy["epsilon"][unit]  # type: ignore[index, call-overload]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rounds", [0, 2])
 def test_noisy_statistics_guarantee_nothing_for_a_model_that_trains_on_without_noise(
     rounds: int, tiny: Tiny, run_in: Callable[..., Result], tmp_path: Path
@@ -102,7 +103,7 @@ def search(tmp_path_factory: pytest.TempPathFactory, tiny: Tiny) -> Study:
     return sweep(tiny(**LARGER, privacy={"epsilon": 2.0}), out=folder, grid=grid, select=select, runs_at_once=1)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_selecting_among_runs_composes_the_privacy_cost_of_all(search: Study, tmp_path: Path) -> None:
     """Three runs of two rounds are six releases of the same participants."""
     (chosen,) = search.selected
@@ -121,6 +122,7 @@ def test_selecting_among_runs_composes_the_privacy_cost_of_all(search: Study, tm
     assert f"the choice is ({together:.3g}, 1e-05)-differentially private" in privacy_in(chosen.folder)
 
 
+@pytest.mark.ci
 def test_a_chosen_run_that_continues_alone_still_counts_the_others(search: Study) -> None:
     (chosen,) = search.selected
     before = Result.open(chosen.folder).privacy
@@ -131,7 +133,7 @@ def test_a_chosen_run_that_continues_alone_still_counts_the_others(search: Study
     assert Result.open(chosen.folder).privacy == after
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_selecting_among_runs_has_no_epsilon_if_one_had_no_noise(tiny: Tiny, tmp_path: Path) -> None:
     clip = {"clip": 1.0}
     grid = {"privacy.release": ["none", {"name": "central", "multiplier": 5.0, **clip}]}
@@ -143,6 +145,7 @@ def test_selecting_among_runs_has_no_epsilon_if_one_had_no_noise(tiny: Tiny, tmp
     assert "The model has no differential privacy guarantee" in (exported / "README.md").read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("runs", [2, 5, 20])
 def test_the_best_of_several_noisy_scores_costs_more_than_one_and_at_most_all(runs: int) -> None:
     """The largest of k numbers of the law N(0, s^2), or N(1, s^2) with the participant, has the law Phi(x / s)^k."""
@@ -160,6 +163,7 @@ def test_the_best_of_several_noisy_scores_costs_more_than_one_and_at_most_all(ru
     assert epsilon(deviation, delta) < high < epsilon(deviation / sqrt(runs), delta)
 
 
+@pytest.mark.ci
 def test_costs_that_earlier_versions_halved_are_charged_in_full(tiny: Tiny, run_in: Callable[..., Result]) -> None:
     """Up to format 2 the noise of `central` was said to be over the length of one update."""
     run = run_in(tiny(privacy={"release": {"name": "central", "multiplier": 4.0}}))

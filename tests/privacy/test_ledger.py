@@ -22,6 +22,7 @@ from fedgen.tracking.result import Result
 DELTA = 1e-5
 
 
+@pytest.mark.ci
 @given(st.lists(st.floats(0.5, 50), min_size=1, max_size=5), st.integers(1, 9))
 @settings(max_examples=100, deadline=None)
 def test_gaussian_releases_compose_to_one_gaussian_release(multipliers: list[float], times: int) -> None:
@@ -30,6 +31,7 @@ def test_gaussian_releases_compose_to_one_gaussian_release(multipliers: list[flo
     assert epsilon_of(entries, DELTA) == pytest.approx(epsilon(one, DELTA), rel=1e-9)
 
 
+@pytest.mark.ci
 @given(st.lists(st.tuples(st.sampled_from([1.0, 2.0, 3.0]), st.lists(st.integers(0, 9), max_size=6)), max_size=10))
 @settings(max_examples=100, deadline=None)
 def test_the_accounts_are_those_that_no_client_exceeds(charges) -> None:
@@ -52,7 +54,7 @@ def test_sample_level_noise_guarantees_nothing_to_a_participant() -> None:
     assert epsilon_of([], DELTA) == 0
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["central", "local"])
 def test_a_release_is_charged_for_its_sensitivity_to_replacing_one_update(
     name: str, tiny: Callable[..., Experiment]
@@ -102,6 +104,7 @@ def test_the_client_with_the_highest_cost_determines_epsilon() -> None:
     assert Ledger.restore(both.tensors()).accounts() == both.accounts()
 
 
+@pytest.mark.ci
 def test_noisy_statistics_are_charged_and_kept(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     ggeur: dict[str, Any] = {"name": "ggeur", "epsilon": 8.0, "clip": 6.0, "start": "none", "upload": "second_moment"}
     result = run_in(tiny(training={"wrappers": [ggeur]}), "noisy")

@@ -54,6 +54,7 @@ DATA = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("form", "model"), [*((form, "logistic") for form in DATA), ("public test", layers)])
 def test_exports_of_neighbours_differ_only_in_metrics_on_a_public_test_set(form, model, tmp_path):
     experiments = [experiment(DATA[form](is_neighbour), model) for is_neighbour in (False, True)]
@@ -72,6 +73,7 @@ def test_exports_of_neighbours_differ_only_in_metrics_on_a_public_test_set(form,
     assert files[0] == files[1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("test", [PUBLIC_TEST, "of clients"], ids=["public", "of clients"])
 def test_a_class_of_one_client_has_no_epsilon(test, tmp_path):
     train = clients(False, 0, 15)
@@ -80,6 +82,7 @@ def test_a_class_of_one_client_has_no_epsilon(test, tmp_path):
         fedgen.run(experiment({"train": train, "test": train if test == "of clients" else test}), tmp_path / "run")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rare", [0, 1, 2, 3, "validation"])
 def test_a_class_of_one_held_out_sample_has_no_epsilon(rare, tmp_path):
     data = {"train": clients(False, 0, 4), "validation": clients(False, 4, 4), "test": PUBLIC_TEST, "client_test": 0.5}

@@ -69,6 +69,7 @@ def send(federation, broadcast, x, y, round, copies=1):
 # Noise on updates
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["central", "local"])
 def test_a_run_with_a_release_has_its_noise_and_is_charged_for_twice_the_clip(name, run_in):
     privacy = {"release": {"name": name, "clip": CLIP, "multiplier": 0.6}, **REPEATABLE}
@@ -87,7 +88,7 @@ def test_a_run_with_a_release_has_its_noise_and_is_charged_for_twice_the_clip(na
     assert release["times"] == np.bincount(np.concatenate(cohorts_of(result))).max()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_dp_fedavg_divides_the_noisy_sum_by_the_expected_cohort(run_in):
     result = run_in(small_experiment(privacy={"clip": CLIP, **TARGET, **REPEATABLE}))
     (release,) = result.privacy["releases"]
@@ -100,6 +101,7 @@ def test_dp_fedavg_divides_the_noisy_sum_by_the_expected_cohort(run_in):
     assert_close(final_state(result)["model"], model)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("privacy", "sensitivity"),
     [
@@ -124,6 +126,7 @@ def test_each_step_of_servergen_is_clipped_gets_new_noise_and_is_charged(privacy
         assert_meets_target(shift * ROUNDS**0.5)
 
 
+@pytest.mark.ci
 def test_an_added_client_moves_fedsyns_sum_by_the_clip_and_hides_its_labels():
     privacy = {"clip": CLIP, **TARGET, **REPEATABLE}
     tables = {"model": GAN, "training": {"method": "fedsyn", "steps": 1}, "federation": {"cohort": CLIENTS}}
@@ -136,7 +139,7 @@ def test_an_added_client_moves_fedsyns_sum_by_the_clip_and_hides_its_labels():
     assert not row[-3:].any()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("method", "model", "networks"), [("sgd", {}, 1), ("fedsyn", GAN, 2)], ids=["sgd", "fedsyn"])
 def test_the_noise_of_dp_sgd_covers_a_samples_gradients_in_all_networks(method, model, networks):
     clip = 0.02
@@ -170,7 +173,7 @@ def measure_shift(federation, broadcast, x, y, round):
     return float((change / deviations).norm()), shift_of(costs)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("upload", "sums"), [("packed", None), ("second_moment", "secure")])
 def test_an_extreme_sample_costs_what_ggeur_charges(upload, sums):
     wrapper = {"name": "ggeur", "clip": CLIP, "upload": upload, **TARGET}
@@ -226,7 +229,7 @@ def test_an_extreme_row_costs_what_a_question_charges(ask, columns, sums, build_
     assert_meets_target(charged * (SENDERS / (SECURE_MINIMUM if sums else CLIENTS)) ** 0.5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("sums", [None, "secure"])
 def test_an_extreme_row_costs_what_each_exchange_of_marginals_charges(sums, build_for_table):
     federation = build_for_table({"name": "marginals"}, sums)
@@ -243,7 +246,7 @@ def test_an_extreme_row_costs_what_each_exchange_of_marginals_charges(sums, buil
     assert_meets_target(shift_of([cost for round in rounds for cost in method.planned(round)]))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["ggeur", "question", "marginals"])
 def test_a_row_that_the_server_sees_alone_has_the_full_noise(name, build_for_table):
     x, y = EXTREME_ROWS
@@ -263,7 +266,7 @@ def test_a_row_that_the_server_sees_alone_has_the_full_noise(name, build_for_tab
 # The ledger
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_sample_of_a_rarely_drawn_client_is_covered_by_group_privacy():
     """Two changes that each cost (e, d) cost (2 e, (1 + exp(e)) d) together. They get half of delta."""
     costs = [PrivacyCost("updates", 2.0, "participant", rate=0.05, times=40)]

@@ -63,7 +63,7 @@ def table(folder):
 
 
 def lora():
-    transformers = pytest.importorskip("transformers", reason="make extratest runs this test")
+    transformers = pytest.importorskip("transformers", reason="make test TIER=ci runs this test")
     sizes = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
     config = transformers.ViTConfig(image_size=4, patch_size=2, num_channels=1, **sizes)
     return {"name": transformers.ViTForImageClassification(config), "trained": "lora"}
@@ -131,8 +131,8 @@ def read_numbers(file):
 
 def choose_marks(kind):
     if kind in ("regression", "client's model", "unbounded generator", "servergen", "GAN of a table", "marginals"):
-        return [pytest.mark.slow, pytest.mark.exhaustive]
-    return pytest.mark.transformers if kind == "adapter" else pytest.mark.extra
+        return [pytest.mark.release]
+    return pytest.mark.needs("hub") if kind == "adapter" else pytest.mark.ci
 
 
 @pytest.mark.parametrize("kind", [pytest.param(kind, marks=choose_marks(kind)) for kind in KINDS])
@@ -147,7 +147,7 @@ def test_no_exported_file_has_the_value_or_its_scaled_form(kind, tmp_path):
         assert not any(((numbers - secret).abs() < 1e-6 * abs(secret)).any() for secret in secrets), file.name
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["model", "GAN of a table"])
 def test_noise_from_the_seed_is_no_guarantee(kind, tmp_path):
     _, export = export_kind(kind, tmp_path, "repeatable")
@@ -157,7 +157,7 @@ def test_noise_from_the_seed_is_no_guarantee(kind, tmp_path):
     assert "epsilon is" not in readme
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_reader_of_new_samples_does_not_reveal_an_extreme_pixel(tmp_path):
     def export_preparation(planted):
         data = arrays(tmp_path, (1, 4, 4), planted)

@@ -53,6 +53,7 @@ def test_the_accountant_has_the_figures_of_dp_accounting(multiplier: float, delt
     assert epsilon(multiplier, delta) == pytest.approx(OF_DP_ACCOUNTING[multiplier, delta], rel=1e-6)
 
 
+@pytest.mark.ci
 @given(st.floats(0.1, 1e3), st.floats(1e-6, 0.4))
 @settings(max_examples=100, deadline=None)
 def test_epsilon_and_delta_lie_on_the_gaussian_privacy_curve(multiplier: float, delta: float) -> None:
@@ -83,6 +84,7 @@ def test_one_sample_moves_the_sums_by_no_more_than_the_noise_allows() -> None:
     assert (row / noise.deviations).norm() == pytest.approx(1 / noise.multiplier)
 
 
+@pytest.mark.ci
 def test_the_noise_shares_of_all_participants_add_up_to_the_full_noise() -> None:
     noise = noisy(participants=4)
     zeros = torch.zeros(4, 4_000, noise.sums.layout.size, dtype=torch.float64)
@@ -114,7 +116,7 @@ def experiment(**ggeur: Any) -> Experiment:
     )
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("noise", "equal"), [("system", False), ("repeatable", True)])
 def test_two_runs_of_one_file_differ_by_their_noise(noise: str, equal: bool, tmp_path: Path) -> None:
     chosen = experiment(epsilon=8.0).replace(privacy={"noise": noise}, tracking={"report": True})
@@ -125,6 +127,7 @@ def test_two_runs_of_one_file_differ_by_their_noise(noise: str, equal: bool, tmp
     assert run(experiment(), tmp_path / "plain").sha256 == run(experiment(), tmp_path / "again").sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wanted", [1e-9, 1e-4, 1e-2, 1e5, 1e200])
 def test_every_epsilon_works(wanted: float, tmp_path: Path) -> None:
     assert epsilon(multiplier_for(wanted, 1e-5), 1e-5) <= wanted
@@ -136,6 +139,7 @@ def test_the_privacy_table_does_not_change_the_identity_of_older_runs() -> None:
     assert Experiment().identity != Experiment(privacy={"noise": "repeatable"}).identity
 
 
+@pytest.mark.ci
 def test_a_smaller_epsilon_costs_more_accuracy(tmp_path: Path) -> None:
     accuracies = [
         run(experiment(epsilon=wanted), tmp_path / str(wanted)).metrics["accuracy"] for wanted in (1e6, 8.0, 0.01)
@@ -145,12 +149,14 @@ def test_a_smaller_epsilon_costs_more_accuracy(tmp_path: Path) -> None:
     assert accuracies[2] < accuracies[1]
 
 
+@pytest.mark.ci
 def test_epsilon_needs_sums_of_clipped_samples() -> None:
     for wrong in ({"clip": None}, {"precision": "float16"}, {"pooling": "bounded"}, {"prototypes": 3}):
         with pytest.raises(SettingError, match=r"epsilon = 8\.0 covers only sums of clipped samples"):
             Federation(experiment(**{"epsilon": 8.0, **wrong}))
 
 
+@pytest.mark.ci
 def test_the_report_names_epsilon(tmp_path: Path) -> None:
     chosen = experiment(epsilon=8.0).replace(federation={"rounds": 0}, tracking={"report": True})
     page = (run(chosen, tmp_path / "run").folder / "report.html").read_text()

@@ -53,6 +53,7 @@ def test_different_releases_compose_as_in_dp_accounting() -> None:
     assert compose_epsilon(entries, 1e-5) == pytest.approx(2.905117, rel=2e-3)
 
 
+@pytest.mark.ci
 @given(st.floats(0.3, 30), st.floats(1e-3, 1), st.integers(1, 300), st.sampled_from([1e-3, 1e-6, 1e-12]))
 @settings(max_examples=10, deadline=None)
 def test_subsampling_lowers_epsilon_and_a_higher_rate_or_count_never_does(
@@ -81,7 +82,7 @@ def test_the_multiplier_of_many_releases_meets_the_target(wanted: float, rate: f
     assert compose_epsilon((PrivacyCost("steps", multiplier * 0.99, rate=rate, times=times),), 1e-5) > wanted
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @given(
     st.lists(
         st.tuples(st.floats(0.2, 10), st.integers(-50, 0).map(lambda tenths: 10 ** (tenths / 10)), st.integers(1, 6)),
@@ -126,7 +127,7 @@ def _plainly(releases: Sequence[tuple[float, float, int]], delta: float, step: f
     return max(found)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("wanted", "delta", "rate", "times", "multiplier"),
     [

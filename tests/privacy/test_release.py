@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import torch
-from cases import quick
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
@@ -23,7 +22,6 @@ pytestmark = pytest.mark.usefixtures("brief_features")
 OTHERS = ("spsa", "marginals", "question", "flower", "flower_app", "local", "exact_diffusion")
 METHODS = [name for name in registry.members("method") if name not in OTHERS]
 
-QUICK = quick(METHODS, *(name for name in METHODS if name != "servergen"))
 
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
 
@@ -47,8 +45,8 @@ def of(method: str) -> dict[str, Any]:
     return {"model": model, "training": training}
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("method", QUICK)
+@pytest.mark.ci
+@pytest.mark.parametrize("method", METHODS)
 def test_no_method_bypasses_the_noise(
     method: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -63,9 +61,10 @@ def test_no_method_bypasses_the_noise(
     assert len(hashes) == (4 if method == "servergen" else 3)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("unit", ["participant", "sample"])
-@pytest.mark.parametrize("method", QUICK)
+@pytest.mark.parametrize("method", METHODS)
 def test_every_method_meets_the_target_epsilon(
     method: str, unit: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -81,6 +80,7 @@ def test_every_method_meets_the_target_epsilon(
     assert len(states) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["scaffold", "servergen"])
 def test_a_round_without_participants_is_indistinguishable(
     method: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -93,7 +93,8 @@ def test_a_round_without_participants_is_indistinguishable(
     assert result.state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["events"])
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_peers_send_noisy_models(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     gossip = {"federation": {"mode": "gossip", "rounds": 30}, "gossip": {"clock": clock}}
@@ -104,6 +105,7 @@ def test_peers_send_noisy_models(clock: str, tiny: Callable[..., Experiment], ru
     assert len(hashes) == 2
 
 
+@pytest.mark.ci
 def test_the_mean_has_the_noise_that_is_asked_for(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -135,6 +137,7 @@ def test_settings_that_would_leave_data_unprotected_are_refused(case: str, tiny:
         Federation(tiny(**tables, privacy={"release": "central"}))
 
 
+@pytest.mark.ci
 def test_rows_that_the_server_derives_are_clipped(tiny: Callable[..., Experiment]) -> None:
     """It alone sees what they are derived of."""
     federation = Federation(tiny(**of("servergen"), privacy={"epsilon": 8.0, "clip": 0.5}))
@@ -145,6 +148,7 @@ def test_rows_that_the_server_derives_are_clipped(tiny: Callable[..., Experiment
     torch.testing.assert_close(derived.norm(dim=1), torch.full((2,), 0.5))
 
 
+@pytest.mark.ci
 @given(st.floats(0.01, 100), st.integers(0, 2**32))
 @settings(max_examples=100)
 def test_no_update_norm_exceeds_the_clipping_bound(length: float, seed: int) -> None:

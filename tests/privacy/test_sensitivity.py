@@ -12,8 +12,6 @@ from fedgen.clients.client_failures import train_survivors
 from fedgen.contracts import Samples
 from fedgen.federation import Federation
 
-pytestmark = pytest.mark.quick
-
 CLIP = 0.3
 X = torch.rand(5, 1, 8, 8, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(5)

@@ -54,17 +54,18 @@ def exact_epsilon(released: Iterable[SumRelease], about: float) -> float:
     return high
 
 
+@pytest.mark.ci
 def test_exact_losses_are_those_of_gaussian_noise_where_it_is_fine() -> None:
     deviation = 40 * multiplier_for(3.0, DELTA)
     assert exact_epsilon([SumRelease("", 1600, deviation)], 3.0) == pytest.approx(3.0, abs=0.02)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wanted", [0.5, 1.0, 3.0, 10.0])
 @pytest.mark.parametrize(
     ("numbers", "names", "open", "digits"),
     [(2, 0, 0, 0), (1, 1, 0, 0), (2, 3, 1, 0), (0, 6, 0, 0), (10, 5, 0, 0), (30, 30, 3, 0), (2, 0, 2, 2), (6, 2, 0, 6)],
 )
-@pytest.mark.short  # CI runs every combination
 def test_all_exchanges_lose_no_more_than_the_ledger_says(
     numbers: int, names: int, open: int, digits: int, wanted: float
 ) -> None:

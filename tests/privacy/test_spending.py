@@ -34,6 +34,7 @@ def ledger_of(result: Result) -> Ledger:
     return loaded[0].ledger
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("release", ["central", "local"])
 def test_each_client_is_charged_for_the_rounds_that_it_took_part_in(
     release: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -53,6 +54,7 @@ def test_each_client_is_charged_for_the_rounds_that_it_took_part_in(
     )
 
 
+@pytest.mark.ci
 def test_a_run_without_noise_has_no_file(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     result = run_in(tiny(), "plain")
     assert result.privacy is None
@@ -60,6 +62,7 @@ def test_a_run_without_noise_has_no_file(tiny: Callable[..., Experiment], run_in
     assert not (result.folder / "privacy.json").exists()
 
 
+@pytest.mark.ci
 def test_peers_are_charged_for_what_they_send(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     privacy = {"release": {"name": "local", "multiplier": 5.0}}
     result = run_in(tiny(privacy=privacy, federation={"mode": "gossip", "rounds": 3}), "gossip")
@@ -75,6 +78,7 @@ def test_missing_participants_reduce_the_total_noise() -> None:
     assert noise.spent(0) == ()
 
 
+@pytest.mark.ci
 def test_a_budget_ends_a_run_and_a_larger_one_lets_it_continue(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -94,7 +98,7 @@ def test_a_budget_ends_a_run_and_a_larger_one_lets_it_continue(
     assert paid[1].tolist() == [6] * 12
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_killed_and_resumed_run_is_charged_for_all_its_noise(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """Checkpoints follow every noisy round, and the exchange in which the run died counts again."""
     frugal = {"backend": "serial", "checkpoint_every": 100}
@@ -109,6 +113,7 @@ def test_a_killed_and_resumed_run_is_charged_for_all_its_noise(tiny: Callable[..
     assert paid[1].tolist() == [rounds + lost] * 12
 
 
+@pytest.mark.ci
 def test_a_round_that_fails_after_its_noise_counts_twice(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,7 +130,7 @@ def test_a_round_that_fails_after_its_noise_counts_twice(
     assert paid[1].tolist() == [4] * 12
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_reports_state_the_guarantee_of_the_noise(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -140,6 +145,7 @@ def test_reports_state_the_guarantee_of_the_noise(
     assert "sum of the updates" in page
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_gossip_peer_that_fails_is_charged_like_a_client(tiny, run_in):
     def fit(model, loader, context):

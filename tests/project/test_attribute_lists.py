@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from functools import cache
 
+import pytest
 from paths import ROOT
 
 SECTION = re.compile(r"^Attributes:\n((?: {4}.*\n?|\n)*)", re.MULTILINE)
@@ -59,6 +60,7 @@ def missing_attributes(sources: Sequence[str]) -> list[str]:
     return missing
 
 
+@pytest.mark.ci
 def test_documented_attributes_exist() -> None:
     paths = {path.resolve() for folder in ("fedgen", "clients", "server") for path in (ROOT / folder).rglob("*.py")}
     assert missing_attributes([path.read_text("utf-8") for path in sorted(paths)]) == []

@@ -7,15 +7,11 @@ from importlib import import_module
 from itertools import count
 from types import ModuleType
 
-import pytest
-
 from fedgen import registry
 from fedgen.clients.project.imports import serve_modules
 from fedgen.plugins.flower import private
 from fedgen.plugins.flower.loading import importing
 from fedgen.server.pools.project.sources import user_module_files
-
-pytestmark = pytest.mark.quick
 
 
 @contextmanager

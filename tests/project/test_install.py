@@ -80,8 +80,8 @@ connection.leave()
 """Another process has no token for the Ray that fedgen starts."""
 
 
-@pytest.mark.slow
-@pytest.mark.install
+@pytest.mark.release
+@pytest.mark.needs("package_index")
 @pytest.mark.parametrize("versions", ["oldest", "newest"])
 def test_the_commands_of_the_readme_run_where_fedgen_is_installed(
     versions: str, environment: Callable[..., Path], nodes: None, tmp_path: Path

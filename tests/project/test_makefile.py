@@ -18,6 +18,8 @@ fi
 """
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["1"])
 @pytest.mark.parametrize("ends", [0, 1])
 def test_make_setup_shows_progress(ends: int, tmp_path: Path) -> None:
     for name in ("Makefile", "pyproject.toml", "constraints.txt", "setup.py"):

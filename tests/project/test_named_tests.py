@@ -4,11 +4,11 @@ import re
 import subprocess
 import sys
 
-import missing_extras
+import needs
 import pytest
 from paths import HELPERS, ROOT
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 FILES = {
     "pytest.ini": "[pytest]\naddopts = -m 'not extra and not slow'\nmarkers =\n extra\n slow\n",
@@ -89,7 +89,6 @@ def test_named_tests_run(arguments, expected, output_of):
 
 @pytest.mark.parametrize("name", ["test_skipping.py", "test_skipping.py::test_it"])
 @pytest.mark.parametrize("import_mode", ["importlib", "prepend"])
-@pytest.mark.short  # CI runs every combination
 def test_a_named_test_of_a_file_that_skips_itself_gives_the_reason(name, import_mode, output_of):
     output = output_of(name, "--doctest-modules", f"--import-mode={import_mode}")
     assert summary(output) == "1 skipped"
@@ -103,45 +102,47 @@ def test_a_folder_says_how_many_cases_it_leaves_to_which_command(options, output
     assert "Left 2 cases to `make extra`.\nLeft 1 case to `make slow`." in output
 
 
+@pytest.mark.release
 def test_the_suite_applies_this_to_its_own_tiers():
     named = "tests/aggregation/test_variance_correction.py::test_the_variance_is_kept_while_peers_train"
     output = run_pytest(ROOT, "--collect-only", named, "tests/ggeur", "tests/gpu/test_emulator.py")
     assert named in output.splitlines()
     assert "tests/gpu/test_emulator.py::" in output
-    assert {"make extratest", "make releasetest"} <= set(re.findall(r"Left \d+ cases? to `(.*)`", output))
+    assert {"make test TIER=ci", "make releasetest"} <= set(re.findall(r"Left \d+ cases? to `(.*)`", output))
 
 
 NEEDING_EXTRAS = """
 import pytest
 
-@pytest.mark.extra
-@pytest.mark.absent
+@pytest.mark.ci
+@pytest.mark.needs("docs")
 def test_with_a_marker(): assert False
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_with_an_import(): import absent_extra
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_with_a_misspelt_import(): import misspelt
 
 def test_of_make_test(): import absent_extra
 
-@pytest.mark.gpu
+@pytest.mark.needs("gpu")
 def test_on_a_gpu(): pass
 """
 
 
+@pytest.mark.release
 def test_only_later_tiers_are_skipped_for_a_missing_extra(tmp_path):
     (tmp_path / "test_all.py").write_text(NEEDING_EXTRAS)
     (tmp_path / "conftest.py").write_text(
-        "import missing_extras\n"
-        "missing_extras.PACKAGE_OF_MARKER['absent'] = 'absent_extra'\n"
-        "def pytest_configure(config): config.pluginmanager.register(missing_extras)"
+        "import needs\n"
+        "needs.PACKAGE_OF_EXTRA['docs'] = 'absent_extra'\n"
+        "def pytest_configure(config): config.pluginmanager.register(needs)"
     )
     environment = {"PYTHONPATH": str(HELPERS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "CUDA_VISIBLE_DEVICES": ""}
     command = [sys.executable, "-m", "pytest", "-q", "-rfs"]
     output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False).stdout
     assert summary(output).startswith("2 failed, 3 skipped")
     assert re.findall(r"FAILED \S+::(\w+)", output) == ["test_with_a_misspelt_import", "test_of_make_test"]
-    assert missing_extras.reason_for("absent_extra") in output
-    assert missing_extras.NEEDS_CUDA in output
+    assert needs.reason_for("absent_extra") in output
+    assert needs.NEEDS_CUDA in output

@@ -12,11 +12,10 @@ import pytest
 import torch
 from paths import HELPERS, ROOT
 from release_cases import CASES
-from released_code import call, extract_code
+from released_code import RELEASE, call, extract_code
 
 from fedgen import resume
 
-RELEASE = "f1afe0840c6712e7d6f87c820d6f4aac4b37226b"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
@@ -52,7 +51,7 @@ def differences(released, current):
     return found
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CASES)
 def test_results_equal_those_of_the_release(name, results):
     released, current = (each[name] for each in results)
@@ -66,7 +65,7 @@ def test_results_equal_those_of_the_release(name, results):
     assert declared == found.keys(), "a declared difference no longer exists; remove it from DECLARED_DIFFERENCES"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_each_experiment_has_its_own_hashes(results):
     """Equal hashes would mean that the settings of an experiment have no effect."""
     assert len({tuple(result["hashes"]) for result in results[0].values()}) == len(results[0])
@@ -97,8 +96,7 @@ torch.save((module, x, module(x), longer.sha256), "saved.pt")
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_saved_module_and_a_run_with_a_subclass_survive_moved_modules(user_module, tmp_path, tmp_path_factory):
     released_code = extract_code(BEFORE_MOVED_MODULES, tmp_path_factory)
     user_module("released_subclass", SUBCLASS)

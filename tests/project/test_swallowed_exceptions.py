@@ -56,6 +56,7 @@ def unguarded_handlers(tree: ast.AST) -> Iterator[ast.ExceptHandler | ast.Call]:
                 yield node
 
 
+@pytest.mark.ci
 def test_every_handler_of_all_exceptions_lets_bugs_through():
     unguarded = {}
     for folder in ("fedgen", "clients", "server"):
@@ -125,6 +126,7 @@ def test_outside_the_tests_a_bug_does_not_end_the_work(monkeypatch, bug_log):
     assert as_own_code(source)(suppress_unless_bug) == "continued"
 
 
+@pytest.mark.ci
 def test_a_bug_in_scoring_the_saved_model_is_raised(tiny, run_in, bug_log):
     planted = as_own_code("def fail(only_one): pass")
     with patch("fedgen.models.model.Model.evaluate_module", planted), pytest.raises(TypeError):
@@ -148,6 +150,7 @@ def test_a_type_error_in_probing_a_data_set_is_raised(bug_log):
     assert "TypeError" in bug_log.take()
 
 
+@pytest.mark.ci
 def test_a_bug_in_a_worker_process_reaches_the_test(tiny, run_in, bug_log):
     planted = as_own_code("def fail(*arguments): None.shape")
     experiment = tiny(training={"block": 2, "engine": "stacked"}, runtime={"backend": "processes", "workers": 2})

@@ -1,85 +1,53 @@
-"""The list that moves costly cases to later tiers (tests/helpers/tiers.py), covering sets, and continued runs."""
+"""The markers that give a test its tier (tests/helpers/tiers.py), covering sets, and continued runs."""
 
-import json
+import ast
 import subprocess
 import sys
 from itertools import product
-from types import SimpleNamespace
 
 import pytest
-import tiers
-from covering import covering_set, cross_products
+from covering import covering_set
 from paths import HELPERS, ROOT
+from tiers import tier_of
 
 
-@pytest.mark.parametrize("case", ["listed", "other", pytest.param("kept", marks=pytest.mark.quick)])
-def test_only_a_listed_case_is_moved(case, request):
-    file, function, _ = tiers.path_of(request.node)
-    tiers.assign_tiers([request.node], {"ci": {}, "release": {file: {function: ["listed", "kept"]}}})
-    assert bool(request.node.get_closest_marker("exhaustive")) == (case == "listed")
+@pytest.mark.ci(only=["ci", "ci and release"])
+@pytest.mark.release(unless=["quick", "ci"])
+@pytest.mark.parametrize("case", ["quick", "ci", "release", "ci and release"])
+def test_a_case_has_the_latest_tier_whose_marker_applies_to_it(case, request):
+    assert tier_of(request.node) == case.split()[-1]
 
 
-FILE = "tests/project/test_tiers.py"
+@pytest.mark.covering_set
+@pytest.mark.parametrize("first", range(3))
+@pytest.mark.parametrize("second", range(3))
+def test_ci_has_a_covering_set_whichever_cases_are_collected(first, second, request):
+    assert tier_of(request.node) == ("quick" if first == second else "release")
 
 
-def case_of(function, case, marker=None):
-    return SimpleNamespace(
-        nodeid=f"{FILE}::{function}[{case}]",
-        callspec=SimpleNamespace(id=case),
-        get_closest_marker=lambda name: name == marker,
-    )
+MISSPELT = """
+import pytest
+
+@pytest.mark.release(unless=["c"])
+@pytest.mark.parametrize("case", "ab")
+def test_it(case): pass
+"""
 
 
-@pytest.mark.parametrize(
-    ("was_listed", "seconds", "is_listed"),
-    [
-        (False, [9], False),
-        (False, [9, 9], True),
-        (False, [9, 0.01, 9], False),
-        (False, [0.01, 9, 9, 9], True),
-        (False, [0.2, 0.2], False),
-        (True, [], True),
-        (True, [0.01], True),
-        (True, [0.01, 0.01], False),
-        (True, [0.01, 9, 0.01], True),
-        (True, [0.2, 0.2], True),
-    ],
-)
-def test_a_case_moves_in_both_directions_if_its_timings_agree(was_listed, seconds, is_listed):
-    log = "\n".join(json.dumps([f"{FILE}::test_it", "a", each]) for each in seconds)
-    table = {"ci": {FILE: {"test_it": ["a"]}} if was_listed else {}, "release": {}}
-    cases = [case_of("test_it", "a"), case_of("test_it", "b")]
-    updated = tiers.updated_table(table, cases, tiers.read_timings(log))
-    assert updated == {"ci": {FILE: {"test_it": ["a"]}} if is_listed else {}, "release": {}}
+@pytest.mark.ci
+def test_a_marker_that_names_no_case_is_refused(tmp_path):
+    (tmp_path / "test_it.py").write_text(MISSPELT)
+    environment = {"PYTHONPATH": str(HELPERS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tiers"]
+    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert ended.returncode == pytest.ExitCode.INTERRUPTED
+    assert "test_it has no case unless=['c']" in ended.stdout
 
 
-def test_timings_move_no_case_that_a_marker_or_the_release_tier_holds():
-    cases = [case_of("test_it", "quick", "quick"), case_of("test_it", "extra", "extra"), case_of("test_late", "a")]
-    table = {"ci": {}, "release": {FILE: {"test_late": "all"}}}
-    for seconds in (0.01, 9):
-        assert tiers.updated_table(table, cases, {tiers.name_of(case): [seconds] * 2 for case in cases}) == table
-
-
-def test_deleted_tests_are_dropped_and_files_that_were_not_collected_kept():
-    kept = {"tests/docs/test_site.py": {"test_it": "all"}}
-    listed = {**kept, "tests/deleted.py": {"test_it": "all"}, FILE: {"test_deleted": "all"}}
-    updated = tiers.updated_table({"ci": listed, "release": listed}, [case_of("test_it", "a")], {})
-    assert updated == {"ci": kept, "release": kept}
-
-
-def test_a_written_selection_contains_exactly_the_chosen_cases():
-    paths = [*product(["test_one"], "abcdef"), ("test_other", "")]
-    for choice in product([False, True], repeat=len(paths)):
-        chosen = {"test_one": dict(zip("abcdef", choice, strict=False)), "test_other": {"": choice[-1]}}
-        selection = json.loads(tiers.as_text(tiers.shortest_selection(chosen)))
-        assert tuple(tiers.contains(selection, path) for path in paths) == choice
-
-
-def test_no_new_test_can_fall_into_the_release_tier():
-    for file, functions in json.loads(tiers.TABLE.read_text())["release"].items():
-        assert isinstance(functions, dict), file
-        assert all(cases == "all" or isinstance(cases, list) for cases in functions.values()), file
-        assert "except" not in functions, file
+def test_no_journey_is_left_to_the_release_test():
+    for file in (ROOT / "tests/journeys").glob("*.py"):
+        attributes = {node.attr for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.Attribute)}
+        assert not attributes & {"release", "covering_set"}, file
 
 
 @pytest.mark.parametrize("sizes", [(2, 2), (9, 2), (3, 7, 4)])
@@ -89,24 +57,6 @@ def test_a_covering_set_has_every_value_in_the_fewest_cases(sizes):
     assert cases[1] in chosen
     assert len(chosen) == max(sizes)
     assert tuple(len(set(values)) for values in zip(*chosen, strict=True)) == sizes
-
-
-def test_cases_on_a_gpu_form_no_product_with_the_others():
-    def case(device, rule):
-        callspec = SimpleNamespace(id=f"{device}-{rule}", _idlist=[device, rule])
-        return SimpleNamespace(nodeid="test_rules", callspec=callspec, get_closest_marker=lambda name: name == device)
-
-    on_cpu, on_mock, on_gpu = ([case(device, rule) for rule in ("flag", "krum")] for device in ("cpu", "mock", "gpu"))
-    assert list(cross_products(on_cpu + on_mock + on_gpu)) == [on_cpu + on_mock]
-
-
-@pytest.mark.extra
-def test_the_release_test_repeats_only_the_hypothesis_tests_of_ci():
-    drawn = "tests/aggregation/test_admission_decisions.py::test_f_is_the_largest_that_the_rows_allow"
-    fixed = f"{FILE}::test_no_new_test_can_fall_into_the_release_tier"
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "", "--release", drawn, fixed]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert [line for line in ended.stdout.splitlines() if "::" in line] == [drawn]
 
 
 TESTS = """
@@ -126,7 +76,7 @@ class TestAll:
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_with_a_log_of_passed_cases_continues_with_the_others(tmp_path):
     (tmp_path / "test_all.py").write_text(TESTS)
     (tmp_path / "conftest.py").write_text(

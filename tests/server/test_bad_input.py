@@ -114,6 +114,7 @@ def no_run(tmp_path: Path) -> Any:
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.ci
 def test_the_tiny_experiment_runs(fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path) -> None:
     """Else every refusal below could have another reason."""
     ended = fedgen("run", write(TINY), "--out", "out", "--json")
@@ -207,7 +208,7 @@ class Holed:
         return Dataset("holed", x, digits.y, digits.test_x, digits.test_y, digits.classes)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("no_run")
 def test_nan_in_the_data_is_refused(
     fedgen: Fedgen, write: Callable[[str], str], registered: Callable[..., Any]
@@ -241,6 +242,7 @@ def test_a_name_that_is_no_folder_name_is_refused(
     assert_refused(ended, "experiment.name")
 
 
+@pytest.mark.ci
 def test_a_folder_that_holds_a_run_is_refused_and_the_run_unharmed(
     fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
 ) -> None:
@@ -259,6 +261,7 @@ def test_resuming_a_folder_without_a_run_is_refused(fedgen: Fedgen, tmp_path: Pa
     assert list((tmp_path / "empty").iterdir()) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("words", "fragments"),
     [
@@ -278,6 +281,7 @@ def test_resuming_another_experiment_is_refused_and_the_run_unharmed(
     assert files_under(tmp_path / "out") == before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ending", ["refused", "failed"])
 def test_a_refused_or_failed_run_clears_its_ray_folder_from_the_lock_file(
     ending: str, fedgen: Fedgen, write: Callable[[str], str], nets: None, tmp_path: Path
@@ -363,6 +367,7 @@ OWN = TINY.replace('name = "logistic"', 'name = "my_nets:{name}"').replace(
 )
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets")
 def test_a_model_that_fails_in_one_client_fails_the_run(
     fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
@@ -377,6 +382,7 @@ def test_a_model_that_fails_in_one_client_fails_the_run(
     assert failure["reason"] == "my_nets.py:15: ValueError: this image is too much"
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets")
 def test_a_model_that_fails_in_all_clients_leaves_a_failed_run(
     fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
@@ -404,7 +410,7 @@ def test_a_model_that_fails_in_all_clients_leaves_a_failed_run(
     assert "12 client runs failed, of 12 clients" in (tmp_path / "out" / "report.html").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets")
 def test_a_failed_run_that_was_repaired_ends_as_if_it_had_never_failed(
     fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
@@ -424,6 +430,7 @@ def test_a_failed_run_that_was_repaired_ends_as_if_it_had_never_failed(
     assert not any("client" in event for event in events)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets")
 def test_a_model_that_fails_in_evaluation_leaves_a_failed_run(fedgen: Fedgen, write: Callable[[str], str]) -> None:
     ended = fedgen("run", write(OWN.format(name="Untested")), "--out", "out", "--json")
@@ -433,6 +440,7 @@ def test_a_model_that_fails_in_evaluation_leaves_a_failed_run(fedgen: Fedgen, wr
     assert 'my_nets.py", line 48' in ended.err
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets")
 def test_without_json_a_failed_run_says_why_as_well(fedgen: Fedgen, write: Callable[[str], str]) -> None:
     ended = fedgen("run", write(OWN.format(name="Broken")), "--out", "out")
@@ -441,6 +449,7 @@ def test_without_json_a_failed_run_says_why_as_well(fedgen: Fedgen, write: Calla
     assert 'my_nets.py", line 26' in ended.err
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("nets", "no_run")
 @pytest.mark.parametrize("name", ["NoNetwork", "function"])
 def test_a_model_that_is_no_module_is_refused(name: str, fedgen: Fedgen, write: Callable[[str], str]) -> None:
@@ -460,6 +469,7 @@ def test_a_class_that_is_not_there_is_refused(fedgen: Fedgen, write: Callable[[s
     assert_refused(ended, "module 'my_nets' has no 'Robust'")
 
 
+@pytest.mark.ci
 def test_the_experiments_folder_is_searched_for_modules(
     fedgen: Fedgen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -512,6 +522,7 @@ def test_messages_do_not_carry_control_characters(fedgen: Fedgen, write: Callabl
     assert not re.search(r"[\x00-\x08\x0b-\x1f]", ended.err)
 
 
+@pytest.mark.ci
 def test_threads_and_torch_survive_a_refusal(fedgen: Fedgen, write: Callable[[str], str]) -> None:
     """A refusal in one command leaves nothing that changes the next one's bits."""
     first = fedgen("run", write(TINY), "--out", "first", "--json")

@@ -23,11 +23,13 @@ def cpu_seconds(*command: str) -> float:
     return usage.ru_utime + usage.ru_stime
 
 
+@pytest.mark.ci
 def test_help_costs_less_than_three_tenths_of_a_cpu_second() -> None:
     fedgen = Path(sys.executable).with_name("fedgen")
     assert min(cpu_seconds(str(fedgen), "--help") for _ in range(5)) < 0.3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("module", ["fedgen", "fedgen.server.cli"])
 def test_importing_loads_no_heavy_library(module: str) -> None:
     program = f"import json, sys, {module}; print(json.dumps([name for name in {HEAVY} if name in sys.modules]))"
@@ -35,6 +37,7 @@ def test_importing_loads_no_heavy_library(module: str) -> None:
     assert json.loads(out) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("purpose", ["", "--for=table"])
 def test_init_imports_no_heavy_library(purpose: str, tmp_path: Path) -> None:
     command = ["init", f"{tmp_path}/x.toml", *([purpose] if purpose else [])]
@@ -56,6 +59,7 @@ print([name for name in {UNUSED} if name in sys.modules])
 """
 
 
+@pytest.mark.ci
 def test_a_run_loads_only_what_it_needs(tmp_path: Path) -> None:
     """Torch's compiler takes 2 to 3 seconds, the others one or two."""
     command = [sys.executable, "-c", TINY_RUN, str(tmp_path / "run")]
@@ -65,6 +69,7 @@ def test_a_run_loads_only_what_it_needs(tmp_path: Path) -> None:
     assert int(modules) <= 770
 
 
+@pytest.mark.ci
 def test_a_command_waits_for_threads_and_exit_handlers(tmp_path: Path) -> None:
     """Exit handlers, such as those of trackers, and threads are waited for; the exit code is that of the command."""
     program = (

@@ -117,8 +117,10 @@ def rows_of(monkeypatch):
     return rows
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("seed", [*range(24), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(24, 100))])
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "seed", [*range(24), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(24, 100))]
+)
 def test_every_route_gives_the_experiment_that_is_written_anew(seed, rows_of):
     draw = random.Random(seed)
     has_objects = seed % 2 == 0

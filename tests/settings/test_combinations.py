@@ -50,6 +50,7 @@ def test_check_reports_the_conflicts_of_all_stages(tmp_path: Path, capsys: pytes
     )
 
 
+@pytest.mark.ci
 def test_conflicts_that_need_the_model_are_reported_with_the_others(tiny: Tiny) -> None:
     assert_one_line_each(
         refusal(
@@ -95,6 +96,7 @@ def test_conflicts_of_engines_losses_and_spsa_do_not_hide_each_other(tiny: Tiny,
     assert_one_line_each(refusal(tiny, **tables), *conflicts)
 
 
+@pytest.mark.ci
 def test_secure_aggregation_names_the_networks_that_it_cannot_train(tiny: Tiny) -> None:
     gan = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4}
     lines = refusal(tiny, model=gan, training={"method": "fedsyn"}, privacy={"sums": "secure"})
@@ -125,6 +127,7 @@ def module(monkeypatch: pytest.MonkeyPatch) -> str:
     return Path(__file__).stem
 
 
+@pytest.mark.ci
 def test_a_subclass_inherits_the_conflicts_of_its_base(tiny: Tiny, module: str) -> None:
     lines = refusal(tiny, training={"method": f"{module}:Subclass", "proximal": 0.1})
     assert_one_line_each(lines, ("proximal", "Subclass", "alpha is the weight"))
@@ -135,6 +138,7 @@ def test_a_custom_method_declares_its_limits(tiny: Tiny, module: str) -> None:
     assert_one_line_each(lines, ("Declaring", "gossip"), ("Declaring", "numbers"), ("clip_norm", "clips by itself"))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "words"),
     [

@@ -207,6 +207,7 @@ def test_resolving_keeps_explicit_settings(tiny: Callable[..., Experiment]) -> N
     assert resolved.aggregation.slice == 128
 
 
+@pytest.mark.ci
 def test_resolving_twice_changes_nothing(tiny: Callable[..., Experiment]) -> None:
     once = Federation(tiny()).experiment
     assert Federation(once).experiment == once
@@ -248,6 +249,7 @@ DECISIVE: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.ci
 def test_every_decisive_key_changes_the_identity() -> None:
     identities = [Experiment(**tables).identity for tables in [{}, *DECISIVE]]
     assert all(re.fullmatch("[0-9a-f]{64}", identity) for identity in identities)
@@ -366,6 +368,7 @@ def test_an_override_below_a_number_is_explained() -> None:
 # Files.
 
 
+@pytest.mark.ci
 def test_a_dumped_experiment_parses_to_the_same_one() -> None:
     for tables in [{}, *DECISIVE, {"runtime": {"address": "127.0.0.1:1", "data_dir": "/a b/'c'"}}]:
         experiment = Experiment(**tables)
@@ -423,7 +426,7 @@ def plain(experiment: Experiment) -> dict[str, Any]:
     return {name: {key: value for key, value in table.items() if value is not None} for name, table in tables.items()}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_schema_accepts_every_experiment_here(schema: jsonschema.Draft202012Validator) -> None:
     for tables in [{}, *DECISIVE]:
         schema.validate(tables)
@@ -433,7 +436,7 @@ def test_the_schema_accepts_every_experiment_here(schema: jsonschema.Draft202012
         schema.validate({"aggregation": {"rule": choice}})
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [
@@ -458,6 +461,7 @@ def test_the_schema_refuses_what_the_parser_refuses(
         Experiment(**tables)
 
 
+@pytest.mark.ci
 def test_every_key_has_a_description_in_schema_and_table() -> None:
     table = key_table()
     for name, field in Experiment.model_fields.items():
@@ -470,6 +474,7 @@ def test_every_key_has_a_description_in_schema_and_table() -> None:
         assert section.__doc__, field
 
 
+@pytest.mark.ci
 def test_the_key_table_uses_a_and_an_correctly() -> None:
     assert not re.findall(r"\| a [aeiou][^|]*\|", key_table())
     assert "| `optimizer` | an optimizer |" in key_table()
@@ -713,6 +718,7 @@ def test_two_errors_are_reported_on_two_lines() -> None:
     assert "training.batch_size" in second
 
 
+@pytest.mark.ci
 def test_a_rule_that_needs_more_than_the_cohort_is_refused(registered: Callable[..., Any]) -> None:
     """4 f + 3 = 11 rows for f = 2, of a cohort of 10; for f = 1 it needs 7."""
     registered("rule", "careful")(Careful)

@@ -127,7 +127,7 @@ def test_sweep_declares_every_key_of_its_table_and_explains_others():
         fedgen.sweep(Experiment(), seed=3)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_runs_whose_default_rates_differ_compete_in_one_selection(tmp_path):
     key = "training.method.samples"
     experiment = spsa().replace(federation={"rounds": 1}, tracking={"report": False})
@@ -136,6 +136,7 @@ def test_runs_whose_default_rates_differ_compete_in_one_selection(tmp_path):
     assert len(study.selected) == 1
 
 
+@pytest.mark.ci
 def test_gossip_peers_start_from_the_same_weights(tmp_path):
     experiment = Experiment(
         data={"clients": 6},

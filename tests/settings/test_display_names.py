@@ -68,7 +68,7 @@ def table() -> RunTable:
     return table_of(with_settings(runs))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_tables_and_legends_say_the_same(tmp_path: Path) -> None:
     found = table()
     assert as_text(found).splitlines()[:2] == [
@@ -115,6 +115,7 @@ def test_the_label_of_a_parameter_depends_on_its_component() -> None:
     assert [*column_headings(keys, [law, classes]).values()] == ["Dirichlet α", "per client"]
 
 
+@pytest.mark.ci
 def test_a_report_begins_with_the_same_names(tmp_path: Path) -> None:
     experiment = Experiment(
         data={"clients": 6},

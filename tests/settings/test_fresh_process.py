@@ -24,13 +24,15 @@ print("no mistake")
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_example_with_nested_components_has_no_error_before_they_are_imported() -> None:
     words = [sys.executable, "-c", LOOK, str(EXAMPLES / "fedsyn.toml")]
     done = subprocess.run(words, capture_output=True, text=True, check=False, cwd=EXAMPLES.parent)
     assert done.stdout == "no mistake\n", done.stderr
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["robust"])
 @pytest.mark.parametrize("purpose", ["fedsyn", "spsa", "gossip", "robust"])
 def test_every_starter_passes_the_check(purpose: str, tmp_path: Path) -> None:
     code = "from fedgen.server.cli import main\nraise SystemExit(main({words}))"

@@ -111,6 +111,7 @@ def test_no_error_hides_another_one():
     assert len(str(caught.value).splitlines()) == 3
 
 
+@pytest.mark.ci
 def test_torch_is_not_imported_for_a_misspelt_name(tmp_path: Path):
     file = tmp_path / "wrong.toml"
     file.write_text(WRONG)
@@ -120,7 +121,7 @@ def test_torch_is_not_imported_for_a_misspelt_name(tmp_path: Path):
     assert "did you mean 'dirichlet'" not in ended.stderr
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "more",
     [

@@ -61,7 +61,7 @@ def test_sections_overrides_and_rules_take_them(tiny, run_in):
     assert torch.equal(aggregate(rows, "flag", f=np.int64(1), iterations=np.int64(2)).aggregate, expected)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_sweep_takes_them(tiny, tmp_path):
     values = UserList([UserDict({"federation.cohort": UserList(np.arange(1, 3))})])
     study = sweep(tiny(), zip=values, seeds=np.arange(1), out=tmp_path, runs_at_once=1)

@@ -113,6 +113,7 @@ class PathSchedule:
         return 1.0
 
 
+@pytest.mark.ci
 def test_custom_code_gets_the_paths_that_it_declares(tmp_path):
     file = Path("some/file")
     experiment = fedgen.Experiment(
@@ -138,7 +139,7 @@ def test_a_folder_without_a_slash_is_no_name_of_a_component():
     assert replace_objects_by_names({"model": {"name": Path("mlp")}}, []) == {"model": {"name": "./mlp"}}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("table", [dict, SyntheticSection])
 def test_stages_chain_by_their_results(table, tmp_path):
     clients, test = batches((2, 8))

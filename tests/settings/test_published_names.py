@@ -81,7 +81,7 @@ def test_a_preset_replaces_the_default_server_optimizer_wherever_it_comes_from()
     assert started.federation.server_optimizer == adam.federation.server_optimizer
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_command_line_gives_the_hash_of_the_spelled_out_run(tmp_path: Path) -> None:
     """In a new process, names are checked before torch is imported."""
     file = tmp_path / "small.toml"
@@ -93,6 +93,7 @@ def test_the_command_line_gives_the_hash_of_the_spelled_out_run(tmp_path: Path) 
     assert run(spelled_out, tmp_path / "spelled-out").sha256 in printed.stdout
 
 
+@pytest.mark.release
 def test_a_sweep_over_published_methods_keeps_them_apart(tmp_path: Path) -> None:
     file = tmp_path / "methods.toml"
     file.write_text(

@@ -48,6 +48,8 @@ def test_a_default_of_a_model_replaces_no_key_of_its_table(key):
     assert parse_experiment(dump(experiment)).identity == experiment.identity
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["rule", "observer", "dataset"])
 @pytest.mark.parametrize(
     "tables",
     [

@@ -62,7 +62,7 @@ def test_none_survives_in_any_component(tables):
     assert survives(experiment)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_none_survives_wherever_a_section_accepts_it():
     accepted = 0
     for name, section in Experiment.model_fields.items():
@@ -91,7 +91,7 @@ def test_a_list_of_an_earlier_version_is_read():
     assert load_toml('rates = [None, 0.2, [1, None], "a, None]"]') == {"rates": [None, 0.2, [1, None], "a, None]"]}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_with_none_gives_its_model_and_resumes(tiny, tmp_path):
     experiment = tiny().replace(model={"name": network, "momentum": None, "rates": [None, {"a": None}]})
     assert fedgen.run(experiment, tmp_path / "run").model()[2].momentum is None
@@ -100,7 +100,7 @@ def test_a_run_with_none_gives_its_model_and_resumes(tiny, tmp_path):
         fedgen.resume(tmp_path / "run", experiment=experiment.replace(model={"momentum": 0.1}))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("arguments", [{"momentum": None}, {"momentum": None, "rates": [None, {"a": None, "b": 1}]}])
 def test_a_run_whose_files_have_lost_their_none_opens_again(arguments, tiny, tmp_path):
     experiment, folder = tiny().replace(model={"name": network, **arguments}), tmp_path / "run"

@@ -138,6 +138,8 @@ except SettingError as error:
 """
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["deep lists"])
 @pytest.mark.parametrize("case", LARGE)
 def test_oversized_or_deeply_nested_input_is_refused_with_bounded_memory(case: str, tmp_path: Path) -> None:
     name, content, message = LARGE[case]

@@ -17,7 +17,7 @@ peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 ROUNDS = 4
 
@@ -52,6 +52,7 @@ def load_with_peft(folder, **settings):
     return peft.get_peft_model(base, peft.LoraConfig(r=4, lora_alpha=8, task_type="CAUSAL_LM", **settings))
 
 
+@pytest.mark.release(only=["shifts", "lora"])
 @pytest.mark.parametrize(
     ("trained", "radius"),
     [("shifts", 2.0), ("lora", 0.1), ({"name": "lora", "alpha": 32.0}, 0.025), ("peft", 0.1)],
@@ -67,6 +68,7 @@ def test_adapters_take_their_fixed_radius_and_a_decay(folder, trained, radius, t
     assert read_schedule(result) == "cosine"
 
 
+@pytest.mark.release(unless=["shifts-training0-constant", "lora-training4-constant", "biases-training6-constant"])
 @pytest.mark.parametrize(
     ("trained", "training", "schedule"),
     [
@@ -90,6 +92,7 @@ def test_a_constant_schedule_is_another_experiment_than_the_default(folder):
     assert build(folder).identity != build(folder, schedule="constant").identity
 
 
+@pytest.mark.release
 def test_adapters_beside_pretrained_weights_keep_the_limit(folder, tmp_path):
     module = load_with_peft(folder, modules_to_save=["embed_tokens"])
     result = fedgen.run(build(folder, "all", module), tmp_path / "run")
@@ -106,6 +109,7 @@ def test_the_head_is_recommended_only_for_adapters_under_a_new_head(folder, name
     assert any('model.trained = "head"' in note for note in notes(federation)) == is_advised
 
 
+@pytest.mark.release(only=["gossip"])
 @pytest.mark.parametrize(
     "tables",
     [
@@ -123,6 +127,7 @@ def test_shifts_learn_without_a_server_and_under_a_rule(folder, tables, tmp_path
     assert fedgen.replay(result.folder).confirmed
 
 
+@pytest.mark.release
 def test_a_study_does_not_continue_a_run_that_has_decayed(folder, tmp_path):
     experiment = build(folder)
     fedgen.sweep(experiment, seeds=[0], out=tmp_path / "study")

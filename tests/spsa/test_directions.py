@@ -57,7 +57,7 @@ def use(module: ModuleType, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(directions, "choose_kernel", lambda vector: module)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @IMPLEMENTATIONS
 @given(SEEDS, STEPS, NUMBERS, SIZES, st.sampled_from([inf, 1.5]))
 @settings(max_examples=30)
@@ -73,6 +73,7 @@ def test_signs_choose_the_entry_of_the_table(
     assert torch.equal(weights, expected)
 
 
+@pytest.mark.ci
 @IMPLEMENTATIONS
 @given(SEEDS, STEPS, st.integers(0, 2**32 - 1), SIZES, st.sampled_from([inf, 1.5]))
 @settings(max_examples=20)

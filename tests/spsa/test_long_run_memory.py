@@ -9,7 +9,7 @@ from fedgen import Observer, run
 from fedgen.spsa import state
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_step_of_spsa_does_not_keep_the_earlier_states_alive(tiny, tmp_path):
     live_blocks = []
 

@@ -98,6 +98,7 @@ def test_a_quirk_that_the_first_batch_hides_changes_no_loss(quirk, first_step):
             assert blocks.compute_loss(0, lambda x=x: module(x).square().mean()) == module(x).square().mean()
 
 
+@pytest.mark.ci
 def test_a_custom_loss_is_called_once_for_each_loss(tmp_path, monkeypatch):
     """It may have a state or draw random numbers, so neither a trial nor a second attempt may call it."""
     monkeypatch.setattr(LowerBlocks, "_skip", lambda *arguments: pytest.fail("the blocks were skipped"))
@@ -117,6 +118,7 @@ def compute_mean_square(model, batch):
     return model(batch[0]).square().mean()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("micro_batch_size", [None, 2])
 def test_a_run_has_the_hash_of_one_without_reuse(micro_batch_size, tmp_path, monkeypatch):
     x = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))

@@ -73,6 +73,7 @@ def test_senders_of_commutative_steps_normalise_by_their_own_history(build):
     assert moments[1].tolist() == [2, 25]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("precision", ["float32", "bf16"])
 def test_measuring_in_place_leaves_the_weights_unchanged(precision):
     federation = Federation(build_regression(100.0).replace(training={"engine": "sequential", "precision": precision}))
@@ -85,7 +86,8 @@ def test_measuring_in_place_leaves_the_weights_unchanged(precision):
     assert torch.equal(Replica.from_initial(method.recipe, weights).weights, before.weights)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["0.01-star"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("scale", [0.01, 100.0])
 def test_the_default_rate_suits_any_scale_and_the_log_replays_it(scale, mode, tmp_path):
@@ -94,7 +96,7 @@ def test_the_default_rate_suits_any_scale_and_the_log_replays_it(scale, mode, tm
     assert fedgen.replay(result.folder).confirmed
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_rate_is_shown_and_its_bytes_count_once(build, tmp_path, capsys):
     measured = fedgen.run(build(), tmp_path / "measured")
     assert f"at most {read_measurement(measured)['rate']['lr']:g}" in capsys.readouterr().err
@@ -105,7 +107,7 @@ def test_the_rate_is_shown_and_its_bytes_count_once(build, tmp_path, capsys):
     assert extra_bytes == [(8 * 8, 8 * 12), (0, 0)]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", [{"name": "constant", "value": 127.0}, "sign_flip", "garbage", "alie"], ids=str)
 def test_a_minority_of_attackers_cannot_choose_the_rate(build, attack, tmp_path):
     honest = read_measurement(fedgen.run(build(), tmp_path / "honest"))
@@ -114,7 +116,7 @@ def test_a_minority_of_attackers_cannot_choose_the_rate(build, attack, tmp_path)
     assert attacked["rate"]["radius"] == pytest.approx(honest["rate"]["radius"], rel=0.5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_majority_of_attackers_can(build, tmp_path):
     byzantine = {"clients": 7, "attack": {"name": "constant", "value": 3.0}}
     rate = read_measurement(fedgen.run(build(byzantine=byzantine), tmp_path / "run"))["rate"]
@@ -129,7 +131,7 @@ def flat_loss(model, batch):
     return 1 + 0 * model(batch[0]).sum()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("loss", [negative_loss, flat_loss])
 def test_a_negative_or_flat_loss_keeps_the_formula_and_says_so(build, loss, tmp_path):
     result = fedgen.run(build(training={"compute_loss": loss}), tmp_path / "run")
@@ -139,7 +141,7 @@ def test_a_negative_or_flat_loss_keeps_the_formula_and_says_so(build, loss, tmp_
     assert fedgen.replay(result.folder).confirmed
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_resumed_run_keeps_its_rate_and_a_study_starts_again(build, tmp_path):
     short = fedgen.run(build(), tmp_path / "run")
     rate = read_measurement(short)["rate"]
@@ -156,14 +158,14 @@ def test_a_resumed_run_keeps_its_rate_and_a_study_starts_again(build, tmp_path):
     assert [fedgen.Result.open(run.folder).sha256 for run in study.runs if not run.earlier] == [whole.sha256]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_newcomer_gets_the_rate_before_the_log_has_a_step(build, tmp_path):
     experiment = build(faults={"newcomers": [1], "loss": 0.99})
     events = read_events(fedgen.run(experiment, tmp_path / "run").folder)
     assert [event["log_bytes"] for event in events if event["event"] == "newcomers"] == [0]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_lost_reports_are_sent_again_so_that_attackers_gain_no_majority(build, tmp_path):
     def run(name, **tables):
         byzantine = {"clients": 3, "attack": {"name": "constant", "value": 100.0}}
@@ -208,7 +210,8 @@ CODES_AND_WRAPPERS = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["int8-0.01", "float32-1.0", "normalising ggeur-0.01"])
 @pytest.mark.parametrize("scale", [0.01, 1.0, 100.0])
 @pytest.mark.parametrize("case", CODES_AND_WRAPPERS)
 def test_every_code_and_wrapper_learns_at_any_scale(case, scale, tmp_path):
@@ -227,7 +230,7 @@ def run_with_faulty_rate(experiment, folder, monkeypatch):
         return fedgen.run(experiment, folder)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stored_run_of_signs_resumes_with_the_correction_and_replays_exactly(tmp_path, monkeypatch):
     experiment = build_classification(100.0, {"code": "sign"}, faults={"newcomers": [30]})
     stored = run_with_faulty_rate(experiment, tmp_path / "run", monkeypatch)
@@ -241,7 +244,7 @@ def test_a_stored_run_of_signs_resumes_with_the_correction_and_replays_exactly(t
     assert (replayed.confirmed, replayed.rounds) == (True, 62)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stored_run_of_normalised_embeddings_measures_its_rate_again(tmp_path, monkeypatch):
     stored = run_with_faulty_rate(build_classification(100.0, wrappers=NORMALISING), tmp_path / "run", monkeypatch)
     assert stored.metrics["accuracy"] < 0.7
@@ -252,13 +255,14 @@ def test_a_stored_run_of_normalised_embeddings_measures_its_rate_again(tmp_path,
 
 
 def build_transformer():
-    transformers = pytest.importorskip("transformers", reason="make extratest runs this test")
+    transformers = pytest.importorskip("transformers", reason="make test TIER=ci runs this test")
     sizes = {"dim": 8, "n_layers": 1, "n_heads": 1, "hidden_dim": 8, "max_position_embeddings": 4}
     config = transformers.DistilBertConfig(vocab_size=8, **sizes)
     return transformers.DistilBertForSequenceClassification(config)
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["two-layers"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize(
     ("trained", "is_limited"),
     [("head", False), ({"name": "names", "patterns": ["*classifier*"]}, False), ("biases", True)],
@@ -279,6 +283,8 @@ def test_only_the_head_of_a_transformer_has_no_limit(trained, is_limited, tmp_pa
     assert (rate["lr"] <= 2 * TRANSFORMER_RATE) == is_limited
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("lr", ["auto", 0.05])
 def test_a_run_that_gets_more_rounds_replays_its_earlier_cosine(build, mode, lr, tmp_path):
@@ -292,6 +298,7 @@ def test_a_run_that_gets_more_rounds_replays_its_earlier_cosine(build, mode, lr,
     assert fedgen.run(longest, first.folder, resume=True).sha256 == third.sha256
 
 
+@pytest.mark.ci
 def test_a_resume_cannot_change_the_earlier_rounds_on_which_the_log_depends(build, tmp_path):
     result = fedgen.run(build(training={"schedule": "cosine"}, federation={"rounds": 4}), tmp_path / "run")
     with pytest.raises(fedgen.SettingError, match=r"federation\.earlier_rounds"):

@@ -11,8 +11,6 @@ from fedgen.spsa.gossip.network import FloodingNetwork
 from fedgen.spsa.perturbed_losses import GroupedProbe, ModuleProbe, StackedProbe
 from fedgen.spsa.replica import Replica, SpsaMessages
 
-pytestmark = pytest.mark.quick
-
 SIZE = 32
 
 

@@ -30,7 +30,7 @@ def network():
     return torch.nn.Linear(6, 2)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("is_copyable", [True, False])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_batch_is_read_once_and_gives_the_weights_of_repeated_readings(mode, is_copyable, tmp_path, monkeypatch):

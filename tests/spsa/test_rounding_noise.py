@@ -54,6 +54,7 @@ def test_the_default_eps_moves_the_outputs_of_a_layer_by_the_same_amount(build_e
     assert federation.method.eps == federation.experiment.training.method.params["eps"] == eps
 
 
+@pytest.mark.ci
 def test_a_run_resumes_and_replays_with_the_eps_that_it_has_stored(build_experiment, run_in, monkeypatch):
     whole = run_in(build_experiment(precision="bf16", eps=0.001, federation={"rounds": 3}), "whole")
     with monkeypatch.context() as patch:
@@ -64,6 +65,7 @@ def test_a_run_resumes_and_replays_with_the_eps_that_it_has_stored(build_experim
     assert fedgen.replay(begun.folder).confirmed
 
 
+@pytest.mark.ci
 def test_a_study_continues_with_the_earlier_default(build_experiment, tmp_path):
     first = fedgen.sweep(build_experiment(precision="bf16", eps=0.001), seeds=[0], out=tmp_path / "study")
     fedgen.sweep(build_experiment(precision="bf16"), seeds=[0, 1], out=first.folder)
@@ -79,6 +81,7 @@ def test_the_estimate_separates_known_noise_from_the_signal():
     assert (estimate.signal, estimate.noise) == pytest.approx((2.0, 3.0), rel=0.05)
 
 
+@pytest.mark.ci
 def test_the_default_measures_signal_where_a_small_eps_measures_noise(build_experiment):
     def estimate_ratio(eps):
         federation = Federation(build_experiment(MLP | {"trained": LORA}, "bf16", eps))
@@ -88,6 +91,7 @@ def test_the_default_measures_signal_where_a_small_eps_measures_noise(build_expe
     assert estimate_ratio(1e-5) > 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_note_names_an_eps_that_drowns_in_rounding_and_the_trial_changes_nothing(
     build_experiment, mode, run_in, monkeypatch
@@ -101,9 +105,10 @@ def test_a_note_names_an_eps_that_drowns_in_rounding_and_the_trial_changes_nothi
     assert run_in(experiment, "without trial").sha256 == result.sha256
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_a_peft_object_in_bfloat16_gets_the_eps_of_adapters(build_experiment):
-    peft = pytest.importorskip("peft", reason="make extratest runs this test")
+    peft = pytest.importorskip("peft", reason="make test TIER=ci runs this test")
 
     class Network(nn.Module):
         def __init__(self):

@@ -71,6 +71,7 @@ def clip_to_median(values):
     return values.clip(-bound, bound)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "formula"),
     [
@@ -90,6 +91,7 @@ def test_a_run_equals_the_plain_loop(options, formula, run_in):
     assert_close(final_state(result)["model"], plain_spsa(cohorts_of(result), **formula))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("code", "slope", "target", "largest"), [("int8", 0.15, 32, 127), ("int4", 9.0, 3, 7)])
 def test_the_scale_of_a_linear_code_starts_at_the_slope_and_follows_the_numbers(code, slope, target, largest, run_in):
     levels = [np.flatnonzero(slope / target >= SCALES)[-1]]
@@ -106,6 +108,7 @@ def test_the_scale_of_a_linear_code_starts_at_the_slope_and_follows_the_numbers(
     assert len(set(levels)) > 2
 
 
+@pytest.mark.ci
 def test_every_third_record_has_the_hash_of_the_weights_after_its_step(run_in):
     result = run_in(spsa_experiment({"hash_every": 3}, federation={"rounds": 6}))
     digests = [record.digest for record in read_records((result.folder / "updates.log").read_bytes())]
@@ -132,6 +135,7 @@ def draw_from_pool(step, client):
     return np.array([direction_of(0, int(number)) for number in numbers])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "choose_directions"),
     [
@@ -158,6 +162,7 @@ def test_a_common_direction_gets_the_median_derivative_and_the_summed_weight(opt
     assert_close(final_state(result)["model"], model)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("commutative", [False, True])
 def test_shared_derivatives_are_quantised_before_and_after_their_mean(commutative, run_in):
     result = run_in(spsa_experiment({"shared": True, "code": "log8", "slope": 0.4, "commutative": commutative}))
@@ -170,6 +175,7 @@ def test_shared_derivatives_are_quantised_before_and_after_their_mean(commutativ
     assert_close(final_state(result)["model"], model)
 
 
+@pytest.mark.ci
 def test_a_peer_measures_with_the_messages_that_its_hops_have_brought(run_in):
     result = run_in(spsa_experiment({"limit": 3.0}, gossip={"topology": "ring", "hops": 2}))
     changes = {}

@@ -73,6 +73,7 @@ def test_the_default_encoding_depends_on_shared_and_older_files_keep_their_ident
     assert "shared" not in decisive_settings(own.model_dump())["training"]["method"]
 
 
+@pytest.mark.ci
 @given(
     st.sampled_from(["log8", "sign", "float32"]),
     st.lists(st.floats(width=32, allow_subnormal=False), min_size=1, max_size=8),
@@ -91,6 +92,7 @@ def recipes():
     return {code: Federation(experiment(method={"code": code})).method.recipe for code in ("log8", "sign", "float32")}
 
 
+@pytest.mark.ci
 def test_a_step_is_the_aggregate_of_the_projected_gradients(run_in):
     """The reference is autograd on full batches, the coordinate-wise median, and a plain sum of directions."""
     setting = experiment(
@@ -115,6 +117,8 @@ def test_a_step_is_the_aggregate_of_the_projected_gradients(run_in):
     torch.testing.assert_close(reached, start - 0.05 * median @ directions / SAMPLES, atol=1e-4, rtol=0)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("shared", [True, False])
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [4]}, {"name": "cnn", "channels": [2, 3], "padding": 1}])
 def test_the_grouped_probe_measures_what_the_module_does(model, shared):
@@ -132,6 +136,7 @@ def test_the_grouped_probe_measures_what_the_module_does(model, shared):
     np.testing.assert_allclose(grouped[1], plain[1], atol=1e-5)
 
 
+@pytest.mark.ci
 def test_the_download_and_the_log_do_not_grow_with_the_clients(run_in):
     for clients in (PEERS, 30):
         clock = {"uplink_mbps": 8e-6, "downlink_mbps": 8e-6}  # one byte per second
@@ -142,6 +147,7 @@ def test_the_download_and_the_log_do_not_grow_with_the_clients(run_in):
         assert first.simulated_s == pytest.approx(2 * SAMPLES)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_an_attack_scales_the_derivatives_and_the_rule_sees_it(mode, run_in):
     def run(name, scale, **tables):
@@ -158,6 +164,7 @@ def test_an_attack_scales_the_derivatives_and_the_rule_sees_it(mode, run_in):
     assert sorted(events(result, "aggregated")[0]["clients"]) == list(range(PEERS))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_messages_that_are_not_finite_or_malformed_change_nothing(mode, run_in):
     attacks = [{"name": "garbage", "kind": kind} for kind in ("nan", "inf", "weight_huge")] + ["forged"]
@@ -174,6 +181,7 @@ def test_messages_that_are_not_finite_or_malformed_change_nothing(mode, run_in):
         assert torch.equal(model_of(result), model_of(results[0]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_the_norm_limit_applies_to_the_derivatives(mode, run_in):
     byzantine = {"clients": [0], "attack": {"name": "garbage", "kind": "huge"}}
@@ -182,6 +190,7 @@ def test_the_norm_limit_applies_to_the_derivatives(mode, run_in):
     assert model_of(result).abs().max() < 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [
@@ -207,6 +216,7 @@ def federations():
     return {name: Federation(experiment("gossip", aggregation=rule)) for name, rule in rules.items()}
 
 
+@pytest.mark.ci
 @settings(max_examples=25)
 @given(
     st.sampled_from(["flag", "trimmed_mean", "mean"]),
@@ -247,6 +257,7 @@ def test_any_delivery_of_late_lost_and_conflicting_messages_gives_equal_bits(
     assert (weights.view(torch.int32) == reference.weights.view(torch.int32)).all()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "byzantine",
     [{"attack": "alie", "per_neighbour": True}, {"attack": "sign_flip"}, {"attack": "forged", "start": 3}],
@@ -272,12 +283,14 @@ def test_peers_agree_and_resume_despite_faults_and_attacks(byzantine, run_in, mo
     assert run_in(setting.replace(runtime={"backend": "ray"}), "cluster").sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_with_as_many_hops_as_the_diameter_it_equals_the_server_mode(run_in):
     tables = {"method": {"commutative": True}, "aggregation": FLAG, "byzantine": {"clients": 2, "attack": "ipm"}}
     gossip = run_in(experiment("gossip", gossip={"topology": "ring", "hops": 3}, **tables), "gossip")
     assert torch.equal(model_of(gossip), model_of(run_in(experiment(**tables))))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_a_round_with_too_few_messages_is_skipped(mode, run_in):
     faults = {"churn": 0.9, "away": 1, "churn_rounds": [2, 3]}
@@ -288,7 +301,7 @@ def test_a_round_with_too_few_messages_is_skipped(mode, run_in):
     assert replay(result.folder).confirmed
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("mode", MODES)
 def test_every_rule_and_every_attack_gives_a_log_that_replays_or_is_refused(mode, run_in):
     refused = set()
@@ -311,7 +324,7 @@ def test_every_rule_and_every_attack_gives_a_log_that_replays_or_is_refused(mode
     }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stress_test_distinguishes_a_robust_rule_from_the_mean(mode, tmp_path):
     setting = experiment(mode, {"samples": 16}, 15, training={"optimizer": {"lr": 0.5}})
@@ -344,11 +357,13 @@ def test_settings_that_shared_directions_do_not_support_are_refused(mode, tables
         run_in(experiment(mode, **tables))
 
 
+@pytest.mark.ci
 def test_a_custom_rule_with_memory_fails_in_gossip(run_in):
     with pytest.raises(FedgenError, match=r"Remembering\.aggregate returns a memory"):
         run_in(experiment("gossip", aggregation={"rule": f"{__name__}:Remembering"}))
 
 
+@pytest.mark.ci
 def test_the_bound_f_counts_all_peers_and_not_the_neighbours(run_in):
     def notes_for(**aggregation):
         tables = {"gossip": {"topology": "ring"}, "byzantine": {"clients": [0, 3], "attack": "ipm"}}

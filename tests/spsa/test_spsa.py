@@ -52,7 +52,7 @@ def read_logged_numbers(result: Result) -> dict[int, dict[int, list[float]]]:
     return numbers_by_round
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> None:
     whole = run(build_experiment(training=FIXED_RATE), tmp_path / "whole")
     assert run(build_experiment(training={"block": 6, **FIXED_RATE}), tmp_path / "blocks").sha256 == whole.sha256
@@ -72,8 +72,9 @@ def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> Non
     assert (first_round_bytes.up, first_round_bytes.down) == (6, 6 * (4 + 4 + 1 + 6))
 
 
-@pytest.mark.slow
-def test_two_workers_and_a_killed_driver_end_in_the_same_state(cluster: None, tmp_path: Path) -> None:
+@pytest.mark.release
+@pytest.mark.needs("ray")
+def test_two_workers_and_a_killed_driver_end_in_the_same_state(tmp_path: Path) -> None:
     expected = run(build_experiment(), tmp_path / "whole").sha256
     assert run(build_experiment(runtime={"backend": "ray", "workers": 2}), tmp_path / "ray").sha256 == expected
     rounds = killed_run(build_tables(), tmp_path / "killed", after=7, more=3)
@@ -86,6 +87,7 @@ def test_two_workers_and_a_killed_driver_end_in_the_same_state(cluster: None, tm
     assert (tmp_path / "killed" / "updates.log").read_bytes() == (whole.folder / "updates.log").read_bytes()
 
 
+@pytest.mark.ci
 def test_a_log_that_was_changed_is_named_with_its_round(tmp_path: Path) -> None:
     result = run(build_experiment(), tmp_path / "run")
     path = result.folder / "updates.log"
@@ -103,6 +105,7 @@ def test_a_log_that_was_changed_is_named_with_its_round(tmp_path: Path) -> None:
         fedgen.replay(result.folder, out=result.folder / "model.safetensors")
 
 
+@pytest.mark.ci
 def test_bytes_are_those_of_the_packed_numbers_that_were_received(tmp_path: Path) -> None:
     """Eight signs are a byte, and a record has the numbers of the cohort alone."""
     method = {"name": "spsa", "code": "sign", "samples": 8, "hash_every": 0}
@@ -115,6 +118,7 @@ def test_bytes_are_those_of_the_packed_numbers_that_were_received(tmp_path: Path
     assert f"1 sent and {record} received" in traffic["caption"]
 
 
+@pytest.mark.ci
 def test_the_report_has_one_count_of_bytes(tmp_path: Path) -> None:
     """The table of one client agrees with the totals of the rounds. It includes hashes, and lists headers apart."""
     method = {"name": "spsa", "hash_every": 2}
@@ -129,6 +133,7 @@ def test_the_report_has_one_count_of_bytes(tmp_path: Path) -> None:
     assert table["heads"][3] == "both with headers"
 
 
+@pytest.mark.ci
 def test_the_report_notes_weights_that_can_grow_no_further(tmp_path: Path) -> None:
     for lr, names in ((1e-3, ["traffic", "step"]), (1e3, ["traffic", "step", "limit"])):
         method = {"name": "spsa", "pool": 100}
@@ -137,6 +142,7 @@ def test_the_report_notes_weights_that_can_grow_no_further(tmp_path: Path) -> No
         assert [line["name"] for line in read_lines(result.folder / "exhibits.jsonl")] == names
 
 
+@pytest.mark.ci
 def test_a_replay_names_the_file_that_has_changed(tmp_path: Path) -> None:
     start = run(build_experiment(federation={"rounds": 1}), tmp_path / "start").folder / "model.safetensors"
     model = {"name": "logistic", "weights": str(start)}
@@ -146,7 +152,7 @@ def test_a_replay_names_the_file_that_has_changed(tmp_path: Path) -> None:
         fedgen.replay(result.folder)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_log_of_another_run_is_refused(tmp_path: Path) -> None:
     here, other, longer = (
         run(
@@ -165,6 +171,7 @@ def test_a_log_of_another_run_is_refused(tmp_path: Path) -> None:
         fedgen.replay(here.folder, step=-1)
 
 
+@pytest.mark.ci
 def test_batch_norm_measures_single_samples(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
     """Losses are those of the module in evaluation, whose statistics stay as they were."""
     user_module("normalised", NET_WITH_BATCH_NORM)
@@ -173,12 +180,14 @@ def test_batch_norm_measures_single_samples(tmp_path: Path, user_module: Callabl
     assert float(load_file(result.folder / "model.safetensors")["1.running_mean"].abs().max()) == 0
 
 
+@pytest.mark.ci
 def test_hashes_can_be_compared_in_every_round(tmp_path: Path) -> None:
     method = {"name": "spsa", "hash_every": 1}
     result = run(build_experiment(training={"method": method}, federation={"rounds": 3}), tmp_path / "run")
     assert fedgen.replay(result.folder).confirmed
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("code", ["int8", "int4", "log8", "sign"])
 def test_a_non_finite_loss_cannot_move_the_weights_far(
     code: str, tmp_path: Path, user_module: Callable[[str, str], Path]
@@ -194,6 +203,7 @@ def test_a_non_finite_loss_cannot_move_the_weights_far(
     assert fedgen.replay(result.folder).confirmed
 
 
+@pytest.mark.ci
 def test_a_pool_of_directions_is_replayed_from_its_sums(tmp_path: Path) -> None:
     method = {"name": "spsa", "pool": 50}
     assert fedgen.replay(run(build_experiment(training={"method": method}), tmp_path / "run").folder).confirmed
@@ -221,6 +231,7 @@ def test_a_log_is_replayed_although_the_sums_of_its_pool_miss_an_earlier_clamp()
     assert torch.equal(replayed_state["model"], replica.weights)
 
 
+@pytest.mark.ci
 def test_clients_in_lockstep_measure_what_the_module_computes(tmp_path: Path) -> None:
     method = {"name": "spsa", "code": "float32", "samples": 2}
     one, other = (
@@ -236,6 +247,7 @@ def test_clients_in_lockstep_measure_what_the_module_computes(tmp_path: Path) ->
         assert numbers == pytest.approx(other[0][client], rel=0.02, abs=0.01)
 
 
+@pytest.mark.ci
 def test_a_run_of_another_method_has_no_log(tmp_path: Path, tiny: Callable[..., Experiment]) -> None:
     result = run(tiny(), tmp_path / "run")
     assert not (result.folder / "updates.log").exists()
@@ -279,7 +291,7 @@ def test_faults_with_a_server_are_only_for_replicated_methods() -> None:
         build_experiment(faults={"newcomers": [3] * 6})
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_lost_late_and_absent_bytes_are_missing_for_all(tmp_path: Path) -> None:
     faults = {"loss": 0.2, "late": 0.2, "churn": 0.2, "away": 2}
     result = run(build_experiment(faults=faults, federation={"rounds": 30}), tmp_path / "run")
@@ -300,7 +312,7 @@ def test_lost_late_and_absent_bytes_are_missing_for_all(tmp_path: Path) -> None:
         fedgen.replay(alone.folder, step=last)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("pool", [0, 16])
 def test_newcomers_continue_with_the_model_of_the_others(pool: int, tmp_path: Path) -> None:
     """They come with nothing but the start model, and read what was sent before."""
@@ -327,6 +339,8 @@ def test_newcomers_continue_with_the_model_of_the_others(pool: int, tmp_path: Pa
     assert resume(tmp_path / "resumed", rounds=ROUNDS).sha256 == result.sha256
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["int4"])
 @pytest.mark.parametrize("code", ["int8", "int4", "sign", "log8"])
 def test_attacks_change_the_numbers_that_are_sent(code: str, tmp_path: Path) -> None:
     method = {"name": "spsa", "code": code}
@@ -367,6 +381,7 @@ class Net(torch.nn.Module):
 """
 
 
+@pytest.mark.ci
 def test_a_client_whose_weights_differ_ends_the_run(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
     user_module(
         "changing", NET_THAT_CHANGES_ITS_WEIGHTS.format(condition="len(x) == 16 and not torch.is_grad_enabled()")
@@ -375,6 +390,7 @@ def test_a_client_whose_weights_differ_ends_the_run(tmp_path: Path, user_module:
         run(build_experiment(model={"name": "changing:Net"}), tmp_path / "run")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["sequential", "stacked"])
 def test_clients_that_share_a_replica_hash_it_once(engine: str, tmp_path: Path) -> None:
     """The log gets the hash after the fourth round, and the fifth compares it."""
@@ -384,7 +400,7 @@ def test_clients_that_share_a_replica_hash_it_once(engine: str, tmp_path: Path) 
     assert digest.call_count == 2
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_clients_learn_by_single_bytes(tmp_path: Path) -> None:
     """They also learn inside GGEUR, starting from its closed-form head."""
     settings = build_experiment(training={"optimizer": {"lr": 0.02}}, federation={"rounds": 300})
@@ -410,6 +426,7 @@ def test_the_report_shows_the_derivatives_of_the_last_step() -> None:
     assert [row[:3] for row in rows] == [(0, 5.0, "rises"), (2, -7.0, "falls"), (3, 0.0, "stays")]
 
 
+@pytest.mark.ci
 def test_replay_refuses_a_step_before_all_checkpoints_if_the_start_is_not_logged(tmp_path: Path) -> None:
     settings = build_experiment(
         training={"wrappers": [{"name": "ggeur", "start": "ridge"}]},

@@ -59,6 +59,7 @@ def test_measuring_restores_the_weights_exactly_and_gives_the_directional_deriva
         np.testing.assert_allclose(numbers, directions @ gradient, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.integers(0, 7), unique=True, min_size=1, max_size=8).map(sorted),
@@ -97,6 +98,7 @@ def test_a_loss_that_is_not_finite_gives_no_derivative(code: str) -> None:
     assert CODES[code].decode(numbers, 0).item() in ((-1.0, 1.0) if code == "sign" else (0.0,))
 
 
+@pytest.mark.ci
 def test_weight_decay_is_unbiased_on_the_grid() -> None:
     replica = build_replica(build_recipe(weight_decay=1e-5, lr=lambda step: 1.0), size=1000)
     before = replica.weights.clone()
@@ -120,6 +122,7 @@ def test_the_grid_bounds_weights_and_has_no_negative_zero() -> None:
     assert NORMAL_VALUES.std() == pytest.approx(1, abs=1e-3)
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from(sorted(CODES)), st.integers(-40, 40), st.integers(0, 17), st.integers(0, 99))
 def test_codes_survive_packing_and_preserve_the_derivatives(name: str, level: int, count: int, seed: int) -> None:
@@ -139,7 +142,7 @@ def test_codes_survive_packing_and_preserve_the_derivatives(name: str, level: in
     assert (np.sign(decoded) * np.sign(derivatives) >= 0).all()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("bounded", [False, True])
 def test_the_grid_grows_with_the_weights_unless_they_are_bounded(bounded: bool) -> None:
     replica = build_replica(build_recipe(lr=lambda step: 0.05, bounded=bounded), scale=0.001)
@@ -167,7 +170,7 @@ def test_the_scale_follows_the_derivatives(name: str) -> None:
     assert find_level(compute_scale(11)) == 11
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_scales_and_steps_stay_within_bounds() -> None:
     """This holds however long a loss is flat, and however many clients send the largest number."""
     for number in (0, 127):
@@ -198,6 +201,7 @@ def run_steps(
     return log
 
 
+@pytest.mark.ci
 def test_clients_that_leave_and_join_follow_the_log() -> None:
     recipe = build_recipe(audit_every=5, clip=3.0)
     replicas = [build_replica(recipe) for _ in range(8)]
@@ -261,7 +265,8 @@ ATTACKS = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["most"])
 @pytest.mark.parametrize("attack", sorted(ATTACKS))
 def test_audits_find_the_byzantine_clients(attack: str) -> None:
     replica = build_replica(build_recipe(audit_every=4, clip=2.0, lr=lambda step: 0.005))
@@ -276,6 +281,7 @@ def test_audits_find_the_byzantine_clients(attack: str) -> None:
     assert compute_loss(replica, 0) < initial_value / 2
 
 
+@pytest.mark.ci
 def test_the_sums_of_a_pool_replace_the_log() -> None:
     recipe = build_recipe(pool=20, samples=2)
     replica = build_replica(recipe)

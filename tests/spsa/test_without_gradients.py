@@ -31,6 +31,8 @@ def with_accuracy(model, batch):
     return {"loss": error_rate(model, batch).numpy()[()], "outputs": model(batch[0]), "targets": batch[1]}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["with_accuracy"])
 @pytest.mark.parametrize("compute_loss", [None, error_rate, errors, negated_reward, with_accuracy])
 def test_no_pass_records_a_graph(compute_loss, tmp_path):
     graphs = []
@@ -41,6 +43,7 @@ def test_no_pass_records_a_graph(compute_loss, tmp_path):
     assert set(graphs) == {False}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["all", "head", "biases", "lora"])
 def test_trials_of_the_last_and_the_frozen_layers_record_no_graph(trained, tmp_path):
     net = nn.Sequential(nn.Linear(4, 1024), nn.Linear(1024, 1024), nn.Tanh(), nn.Linear(1024, CLASSES))
@@ -126,6 +129,7 @@ def test_the_ignored_target_is_found_without_a_graph():
     assert Federation(spsa(nn.Linear(4, CLASSES), compute_loss=compute_loss)).learner.model.findings.padding == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("steps", "lr", "facts"), [(0, 0.01, []), (300, 0.2, ["worse than the given"]), (300, 20.0, ["diverged"])]
 )
@@ -140,12 +144,14 @@ def test_a_run_that_harms_the_given_model_advises_a_lower_rate(steps, lr, facts,
     assert not missing(result.message, *facts)
 
 
+@pytest.mark.release
 def test_a_long_run_that_diverges_is_not_told_to_take_more_steps(tmp_path):
     result = fedgen.run(spsa("mlp", 5.0, rounds=100).replace(model={"hidden": [16, 16]}), tmp_path)
     assert not missing(result.message, "diverged", "lower training.optimizer.lr")
     assert "more steps" not in result.message
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_measured", [False, True])
 def test_batch_norm_without_statistics_is_noted(is_measured, tmp_path):
     net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, CLASSES))

@@ -79,6 +79,7 @@ def receive_all(receiver: socket.socket) -> list[str]:
             return found
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("statsd")
 def test_a_new_exporter_is_one_file(received: socket.socket, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     port = received.getsockname()[1]
@@ -98,6 +99,7 @@ def test_a_new_exporter_is_one_file(received: socket.socket, tiny: Callable[...,
         tiny(tracking={"observers": [{"name": "statsd", "port": 0}]})
 
 
+@pytest.mark.ci
 def test_prometheus_is_an_observer_as_others_are(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """The table of `tracking.prometheus` has its parameters."""
     member = registry.parameters(registry.find("observer", "prometheus"))

@@ -76,6 +76,7 @@ def dropped(folder: Path) -> list[dict[str, Any]]:
     return [event for event in read_lines(folder / "events.jsonl") if event["event"] == "observer_dropped"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_observer_receives_what_the_folder_records(
     loop: str, tiny: Callable[..., Experiment], tmp_path: Path
@@ -95,6 +96,7 @@ def test_an_observer_receives_what_the_folder_records(
     assert note.startswith("byzantine.attack"), "the word note is the view's"
 
 
+@pytest.mark.ci
 def test_a_resumed_run_reports_the_earlier_rounds(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     first, again = Listening(), Listening()
     run(tiny(), tmp_path / "run", observers=[first])
@@ -111,6 +113,8 @@ def whole(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFact
     return run(tiny(**NOTED), tmp_path_factory.mktemp("whole") / "run")
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("code", [0, 7])
 @pytest.mark.parametrize(("at", "rounds"), [("start", 0), ("note", 0), ("round", 1), ("end", 2)])
 def test_an_observer_that_exits_stops_a_run_that_can_be_resumed(at, rounds, code, whole, tiny, tmp_path):
@@ -124,7 +128,7 @@ def test_an_observer_that_exits_stops_a_run_that_can_be_resumed(at, rounds, code
     assert resume(tmp_path / "run").sha256 == whole.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_observer_prunes_a_trial_of_optuna(tiny, tmp_path):
     optuna = pytest.importorskip("optuna")
     study = optuna.create_study()
@@ -134,6 +138,7 @@ def test_an_observer_prunes_a_trial_of_optuna(tiny, tmp_path):
     assert [(result.state, result.rounds) for result in pruning.of("end")] == [("stopped", 1)]
 
 
+@pytest.mark.ci
 def test_an_exit_after_the_last_round_leaves_a_scored_model(tiny, tmp_path):
     with pytest.raises(RunStopped) as stopped:
         run(tiny(federation={"rounds": 1}), tmp_path / "run", observers=[Listening("round", SystemExit())])
@@ -141,6 +146,8 @@ def test_an_exit_after_the_last_round_leaves_a_scored_model(tiny, tmp_path):
     assert stopped.value.result.saved_metrics
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("error", [ValueError("no room"), GeneratorExit(), BrokenPipeError()], ids=repr)
 @pytest.mark.parametrize("at", CALLS)
 def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(
@@ -167,6 +174,7 @@ def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(
 LINE = next(n for n, line in enumerate(Path(__file__).read_text().splitlines(), 1) if "raise self.error" in line)
 
 
+@pytest.mark.ci
 def test_all_observers_may_be_dropped_and_each_is_logged(
     tiny: Callable[..., Experiment], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -177,6 +185,7 @@ def test_all_observers_may_be_dropped_and_each_is_logged(
     assert re.findall(r"ValueError: (\w+); read the later rounds", caplog.text) == ["one", "two"]
 
 
+@pytest.mark.ci
 def test_a_failed_run_stays_failed_and_has_its_end(
     tiny: Callable[..., Experiment], tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
@@ -202,6 +211,7 @@ class Pressing(Listening):
         super().round(record)
 
 
+@pytest.mark.ci
 def test_ctrl_c_amid_an_observers_work_is_raised_after_it(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     pressing, other = Pressing(1), Listening()
     with pytest.raises(RunStopped) as stopped:
@@ -212,6 +222,7 @@ def test_ctrl_c_amid_an_observers_work_is_raised_after_it(tiny: Callable[..., Ex
     assert dropped(tmp_path / "run") == []
 
 
+@pytest.mark.ci
 def test_a_second_ctrl_c_ends_at_once(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,7 +234,7 @@ def test_a_second_ctrl_c_ends_at_once(
     assert resume(tmp_path / "run").state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_observers_end_in_reverse_order(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """A view, which comes first, still says what the others' ends raised."""
     bad, view = Listening("end", ValueError("late")), Listening()
@@ -256,6 +267,7 @@ class Fails:
 """
 
 
+@pytest.mark.ci
 def test_a_custom_observer_is_named_with_its_parameters(
     user_module: Callable[[str, str], Path], tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -301,6 +313,7 @@ def test_an_observer_passed_as_an_argument_is_checked_too(tiny: Callable[..., Ex
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.ci
 def test_a_run_continues_without_an_observer_that_is_gone(
     user_module: Callable[[str, str], Path], tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -327,7 +340,7 @@ def test_workers_need_no_module_of_an_observer(
         experiment.replace(tracking={"report": True})
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_command_with_a_closed_stdout_still_succeeds(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     path = tmp_path / "experiment.toml"
     path.write_text(dump(tiny(federation={"rounds": 3})))
@@ -344,6 +357,7 @@ def test_a_command_with_a_closed_stdout_still_succeeds(tiny: Callable[..., Exper
     assert [event["observer"] for event in dropped(tmp_path / "run")] == ["fedgen.server.screen.run_view:PlainView"]
 
 
+@pytest.mark.ci
 def test_the_example_writes_a_csv(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Fifteen lines of code, in a run and, from its checkpoint, in one that goes on."""
     monkeypatch.syspath_prepend(EXAMPLES)
@@ -358,6 +372,7 @@ def test_the_example_writes_a_csv(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
     assert load_experiment(tmp_path / "run" / "resolved.toml").tracking.observers
 
 
+@pytest.mark.ci
 def test_views_receive_how_many_clients_are_done(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     class Far(ProgressView):
         def __init__(self) -> None:
@@ -374,7 +389,7 @@ def test_views_receive_how_many_clients_are_done(tiny: Callable[..., Experiment]
     assert view.done == [(3, 8), (6, 8), (8, 8)]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_round_time_is_estimated_before_the_first_round(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """Short runs, and those whose rounds do more than train, are not."""
 

@@ -37,6 +37,7 @@ class Scraper(Observer):
         )
 
 
+@pytest.mark.ci
 def test_a_scrape_finds_the_numbers_of_the_rounds(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     port = free_port()
     scraper = Scraper(port)
@@ -81,6 +82,7 @@ class Later(Observer):
             self.inner.round(record)
 
 
+@pytest.mark.ci
 def test_a_port_in_use_drops_the_exporter_but_the_run_completes(
     tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -107,13 +109,14 @@ class Reader(Observer):
             self.page = page.read().decode()
 
 
+@pytest.mark.ci
 def test_a_free_port_is_named_in_a_note(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     reader = Reader()
     run(tiny(tracking={"report": False, "prometheus": {"port": 0}}), tmp_path / "run", observers=[reader])
     assert "fedgen_running" in reader.page
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_page_stays_open_for_the_scrape_that_shows_the_end(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     class Planned(Observer):
         def start(self, plan: Plan) -> None:
@@ -185,6 +188,7 @@ class Waiting(Observer):
             self.gateway.ended.set()
 
 
+@pytest.mark.ci
 def test_a_gateway_that_hangs_holds_up_no_round(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     with Gateway() as gateway:
         Thread(target=gateway.serve_forever, daemon=True).start()
@@ -199,6 +203,7 @@ def test_a_gateway_that_hangs_holds_up_no_round(tiny: Callable[..., Experiment],
     assert 'fedgen_running{run="pushed"} 0.0' in last
 
 
+@pytest.mark.ci
 def test_an_unreachable_gateway_is_reported_and_the_run_completes(
     tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:

@@ -42,6 +42,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.ci
 @given(RECORDS)
 @settings(max_examples=100)
 def test_a_line_reads_back_to_the_record(record: RoundRecord) -> None:

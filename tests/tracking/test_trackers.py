@@ -1,6 +1,6 @@
 """TensorBoard, MLflow and Weights & Biases: one run of theirs for one of ours, also when it is resumed.
 
-The tests marked `track` need the packages; `make extratest` runs them.
+The tests with `needs("track")` use the real packages.
 """
 
 import json
@@ -71,6 +71,7 @@ class Remembering(Tracker):
         return self.memory
 
 
+@pytest.mark.ci
 def test_a_resumed_run_has_the_same_identifier_and_all_rounds(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     tracker, other = Remembering(memory=Memory()), Remembering(memory=Memory())
     run(tiny(), tmp_path / "run", observers=[tracker])
@@ -113,7 +114,8 @@ def tracked(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest
     return run_tracked
 
 
-@pytest.mark.track
+@pytest.mark.ci
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_tensorboard_shows_every_round_once(tracked: Callable[..., Result]) -> None:
     result = tracked("tensorboard")
@@ -132,7 +134,8 @@ def test_tensorboard_shows_every_round_once(tracked: Callable[..., Result]) -> N
     assert b"data.clients" in shown.SummaryMetadata("_hparams_/session_start_info").plugin_data.content
 
 
-@pytest.mark.track
+@pytest.mark.ci
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_mlflow_has_one_run_with_every_round_once(tracked: Callable[..., Result], tmp_path: Path) -> None:
     uri = f"sqlite:///{tmp_path}/mlflow.db"
@@ -148,7 +151,8 @@ def test_mlflow_has_one_run_with_every_round_once(tracked: Callable[..., Result]
     assert {"report.html", "figures"} <= {each.path for each in client.list_artifacts(found.info.run_id)}
 
 
-@pytest.mark.track
+@pytest.mark.release
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     pytest.importorskip("mlflow")
@@ -172,7 +176,8 @@ def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..
     assert "observer_dropped" not in dropped("second")
 
 
-@pytest.mark.track
+@pytest.mark.release
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
     monkeypatch.delenv("WANDB_ERROR_REPORTING", raising=False)
@@ -193,8 +198,8 @@ def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
     assert accuracy == dict(enumerate(result.history["accuracy"].tolist()))
 
 
-@pytest.mark.track
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_wandb_logs_into_the_open_run_of_a_sweep(tiny, tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
@@ -208,7 +213,7 @@ def test_wandb_logs_into_the_open_run_of_a_sweep(tiny, tmp_path, monkeypatch):
     wandb.teardown()
 
 
-@pytest.mark.track
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_mlflow_takes_any_name_of_a_metric():
     validation = pytest.importorskip("mlflow.utils.validation")

@@ -103,6 +103,7 @@ def plain_loop(weight, rate):
     return model
 
 
+@pytest.mark.ci
 def test_two_functions_agree_with_a_plain_loop_across_a_resume(run_in):
     training = {"fit": {"name": fit, "weight": 0.3}, "server": {"name": server, "rate": 2}}
     first = run_in(experiment(training, federation={"rounds": 2}))
@@ -114,7 +115,7 @@ def test_two_functions_agree_with_a_plain_loop_across_a_resume(run_in):
     assert result.metrics["train_server_clients"] == 4
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_fit_and_server_functions_run_on_a_gpu(on_both):
     on_both(draws=True, training={"fit": "random_user_code:sending_fit", "server": "random_user_code:noisy_server"})
 
@@ -136,6 +137,7 @@ def answers_floats(model, replies, context):
     context.send["values"] = torch.zeros(500)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("send_weights", [True, False])
 def test_the_traffic_counts_what_is_sent(send_weights, run_in):
     result = run_in(experiment({"fit": sends_floats, "server": answers_floats, "send_weights": send_weights}))
@@ -160,6 +162,7 @@ def lists_replies(model, replies, context):
     SEEN.append([(reply.client, reply.samples, reply.sent["client"]) for reply in replies])
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_failed_and_rejected_clients_do_not_reply_and_no_module_is_built_unread(run_in, monkeypatch):
     monkeypatch.setattr(server_step, "frozen_module_at", None)
@@ -174,6 +177,7 @@ def measures_updates(model, replies, context):
     assert not any(reply.model.training or reply.model[0].weight.requires_grad for reply in replies)
 
 
+@pytest.mark.ci
 def test_replies_have_the_attacked_models_and_a_robust_rule_is_noted(run_in):
     tables = {"aggregation": {"rule": "median"}, "federation": {"rounds": 1}}
     run_in(experiment({"server": measures_updates}, **tables), "clean")
@@ -204,6 +208,7 @@ def loads_a_blend(model, replies, context):
     model.load_state_dict({name: (value + other[name]) / 2 for name, value in model.state_dict().items()})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "discards"),
     [(loads_a_reply, True), (assigns_a_reply, True), (loads_a_head, False), (loads_a_blend, False), (server, False)],
@@ -226,6 +231,7 @@ def keeps_a_personal_model(model, loader, context):
             context.personal_model[3].bias[0] += 100
 
 
+@pytest.mark.release
 def test_a_personal_model_comes_back_and_is_evaluated_and_exported(run_in, tmp_path):
     result = run_in(experiment({"fit": keeps_a_personal_model}))
     assert SEEN == [None, 2, 3]
@@ -238,6 +244,7 @@ def test_a_personal_model_comes_back_and_is_evaluated_and_exported(run_in, tmp_p
     assert load_file(tmp_path / "export/model.safetensors")["3.bias"][0] > 299
 
 
+@pytest.mark.release
 def test_without_weights_each_client_continues_with_its_own_model(run_in):
     result = run_in(experiment({"fit": step, "send_weights": False}))
     alone = network()
@@ -270,6 +277,7 @@ def prunes(model, *_):
     prune.l1_unstructured(model[0], "weight", 0.5)
 
 
+@pytest.mark.ci
 def test_the_server_may_assign_float64_values(run_in):
     def assigns_doubles(model, replies, context):
         model[0].weight.data = torch.from_numpy(np.ones((5, 4)))
@@ -278,6 +286,7 @@ def test_the_server_may_assign_float64_values(run_in):
     torch.testing.assert_close(result.model()[0].weight, torch.ones(5, 4))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("key", "advice"), [("server", "check training.server"), ("fit", "training.optimizer.lr")])
 def test_the_advice_on_rejected_updates_applies_to_the_function(key, advice, run_in):
     def diverges(model, *_):
@@ -298,10 +307,18 @@ PRIVATE_GOSSIP = PRIVATE | {
 NO_WEIGHTS = {"fit": step, "send_weights": False}
 
 
+@pytest.mark.ci
 def test_the_aggregate_may_be_changed_under_differential_privacy(run_in):
     assert run_in(experiment({"server": halves}, **PRIVATE)).privacy is not None
 
 
+@pytest.mark.release(
+    unless=[
+        "training2-tables2-training.fit.* a table with that as its name",
+        "training3-tables3-training.server .* it needs a server",
+        'training4-tables4-set training.method = "sgd"',
+    ]
+)
 @pytest.mark.parametrize(
     ("training", "tables", "message"),
     [
@@ -342,6 +359,7 @@ LEAVES = st.integers() | st.floats(allow_nan=False, allow_subnormal=False) | TEX
 KEYS = TEXTS | st.integers()
 
 
+@pytest.mark.release
 @given(
     st.dictionaries(KEYS, st.recursive(LEAVES, lambda each: st.lists(each) | st.dictionaries(KEYS, each), max_leaves=8))
 )
@@ -358,7 +376,7 @@ def test_tensors_and_arrays_arrive_unchanged():
     np.testing.assert_array_equal(got[3], np.eye(2)[::-1], strict=True)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "metric"), [("fedproto", "client_accuracy"), ("feddf", "accuracy"), ("fedgen", "accuracy")]
 )

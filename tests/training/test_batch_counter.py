@@ -11,7 +11,7 @@ import fedgen
 from fedgen.server.migrations.corrections import CORRECTIONS
 from fedgen.server.store.stored_run import StoredRun
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 CALLS = Counter()
 
@@ -106,6 +106,7 @@ def test_frozen_dropout_can_be_switched_off_before_batch_norm(tmp_path):
         assert correction.affects(StoredRun(result.folder)) != has_dropout
 
 
+@pytest.mark.release
 def test_spsa_with_its_single_module_on_a_gpu_learns_as_on_the_cpu(tmp_path, gpu):
     clients, training = [samples(8, 4) for _ in range(2)], {"method": "spsa", "optimizer": {"lr": 0.05}}
     on_cpu, on_gpu = (

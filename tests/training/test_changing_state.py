@@ -117,6 +117,8 @@ PATHS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["teacher-compute_loss"])
 @pytest.mark.parametrize(
     ("name", "path"),
     [
@@ -132,6 +134,7 @@ def test_the_run_equals_fedavg_of_the_state_dict(name, path, run_in):
     assert result.metrics["loss"] == pytest.approx(cross_entropy_of(expected, TEST).item(), rel=1e-4)
 
 
+@pytest.mark.ci
 def test_a_module_that_counts_its_steps_gets_a_longer_trial(run_in):
     net = Periodic()
     result = run_in(experiment_of(net, CLIENTS, TEST, training={"epochs": 6}))
@@ -139,6 +142,7 @@ def test_a_module_that_counts_its_steps_gets_a_longer_trial(run_in):
     assert result.model().centre.all()
 
 
+@pytest.mark.ci
 def test_secure_aggregation_tells_zero_from_an_infinite_initial_value(run_in):
     trained = run_in(experiment_of(make("observer"), CLIENTS, TEST, privacy={"sums": "secure"})).model()
     assert (trained.lowest[0].item(), trained.unseen.item()) == pytest.approx((0, -torch.inf), abs=1e-5)
@@ -151,11 +155,13 @@ def test_an_integer_that_the_trial_leaves_unchanged_goes_with_its_layer():
     assert Federation(experiment_of(net, CLIENTS, TEST)).learner.model.layout.statistics == {"centre", "zero_point"}
 
 
+@pytest.mark.ci
 def test_fedrep_refuses_a_teacher_as_its_head(run_in):
     with pytest.raises(fedgen.SettingError, match="last layer"):
         run_in(experiment_of(make("teacher"), CLIENTS, TEST, training={"method": "fedrep"}))
 
 
+@pytest.mark.ci
 def test_debug_mode_aggregates_them_without_a_trial(tmp_path):
     net = make("teacher")
     assert_same_state(
@@ -163,6 +169,7 @@ def test_debug_mode_aggregates_them_without_a_trial(tmp_path):
     )
 
 
+@pytest.mark.release
 def test_a_resumed_run_and_two_processes_give_the_same_hash(run_in):
     experiment = experiment_of(make("teacher"), CLIENTS, TEST, training={"block": 1})
     whole = run_in(experiment, "whole")
@@ -171,6 +178,7 @@ def test_a_resumed_run_and_two_processes_give_the_same_hash(run_in):
     assert run_in(experiment.replace(runtime={"backend": "processes", "workers": 2}), "two").sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_the_model_of_a_peer_has_them_too(run_in):
     tables = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}, "training": PATHS["compute_loss"]}
     result = run_in(experiment_of(make("observer"), CLIENTS, TEST, **tables))
@@ -179,6 +187,7 @@ def test_the_model_of_a_peer_has_them_too(run_in):
     assert peer.unseen == -torch.inf
 
 
+@pytest.mark.ci
 def test_a_robust_rule_takes_their_median(run_in):
     clients = [*CLIENTS[:2], (CLIENTS[2][0] + 100, CLIENTS[2][1])]
     tables = {"aggregation": {"rule": "median", "f": 1}, "federation": {"rounds": 1}}
@@ -186,6 +195,7 @@ def test_a_robust_rule_takes_their_median(run_in):
     torch.testing.assert_close(centre, torch.stack([-0.75 * x.mean(0) for x, _ in clients]).median(0).values)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "reason"),
     [
@@ -200,12 +210,14 @@ def test_tensors_that_stay_with_the_client_get_a_note(tables, reason, run_in):
     assert not missing(notes_of(result), "'teacher.weight'", "stay with each client", reason)
 
 
+@pytest.mark.release
 def test_a_client_keeps_its_local_tensors_between_rounds(run_in):
     net = make("in place")
     result = run_in(experiment_of(net, CLIENTS[:1], TEST, model={"local_tensors": ["centre"]}))
     assert_same_state(result.model().linear, plain_fedavg(net, CLIENTS[:1]).linear)
 
 
+@pytest.mark.ci
 def test_running_statistics_can_be_local_and_spectral_vectors_always_are():
     net = nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(4, 3)), nn.BatchNorm1d(3))
     names = {"local_tensors": ["*running_var"], "aggregated_tensors": ["*._u"]}
@@ -244,6 +256,8 @@ class Late(nn.Module):
         return self.linear(x + self.calls + self.buffer + self.frozen)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["frozen-reference"])
 @pytest.mark.parametrize("path", ["engine", "reference", "fit"])
 @pytest.mark.parametrize("what", ["buffer", "frozen"])
 def test_a_change_that_the_trial_misses_ends_the_run_with_a_setting_that_helps(what, path, run_in):
@@ -254,6 +268,7 @@ def test_a_change_that_the_trial_misses_ends_the_run_with_a_setting_that_helps(w
     assert_same_state(run_in(listed, "listed").model(), plain_fedavg(net, CLIENTS))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ["engine", "compute_loss"])
 def test_an_attribute_that_the_trial_misses_reaches_no_other_client(path, run_in):
     net = Late("calls")
@@ -274,6 +289,7 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.ci
 def test_a_step_counter_gets_a_note(run_in):
     notes = notes_of(run_in(experiment_of(Counting(), CLIENTS, TEST)))
     assert not missing(notes, "attribute 'steps'", "'count' stay with each client")
@@ -289,6 +305,7 @@ class Recurrent(nn.Module):
         return self.head(self.norm(self.gru(x[..., None])[0][:, -1]))
 
 
+@pytest.mark.ci
 def test_the_layers_of_torch_get_no_note(run_in):
     assert not re.search("attribute|buffer", notes_of(run_in(experiment_of(Recurrent(), CLIENTS, TEST))))
 
@@ -319,6 +336,7 @@ class OnDigits(nn.Linear):
         return super().forward(x.flatten(1) - self.centre)
 
 
+@pytest.mark.ci
 def test_a_run_from_before_the_setting_resumes_with_its_buffers_on_the_clients(tiny, run_in):
     model = {"name": OnDigits, "aggregate_changes": False}
     whole = run_in(tiny(model=model, federation={"rounds": 3}), "whole")
@@ -344,6 +362,7 @@ class Constrained(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("replaces", "training"),
     [
@@ -360,6 +379,7 @@ def test_a_constraint_on_trained_weights_acts_in_training_and_not_on_the_global_
     assert_same_state(result.model(), plain_fedavg(net, CLIENTS))
 
 
+@pytest.mark.release
 def test_a_teacher_whose_batch_norm_is_frozen_gets_a_note_with_a_setting_that_helps(run_in):
     torch.manual_seed(0)
     net = MeanTeacher()
@@ -376,6 +396,7 @@ def test_a_teacher_whose_batch_norm_is_frozen_gets_a_note_with_a_setting_that_he
     assert_same_state(result.model(), plain_fedavg(net, CLIENTS, consistency))
 
 
+@pytest.mark.ci
 def test_a_loop_that_names_the_module_of_the_script_gets_a_note(run_in):
     net = nn.Linear(4, 3)
 

@@ -51,6 +51,7 @@ def plain_scores(net, samples, batch_size):
     return {**scores, "auc": roc_auc_score(targets, outputs), "accuracy": accuracy_score(targets, outputs > 0)}
 
 
+@pytest.mark.ci
 def test_training_and_its_metrics_are_those_of_plain_fedavg(run_in, tmp_path):
     torch.manual_seed(0)
     net, sites = own_task.Net(), own_task.sites()["train"].values()
@@ -75,6 +76,7 @@ def test_training_and_its_metrics_are_those_of_plain_fedavg(run_in, tmp_path):
     torch.testing.assert_close(trained(result).state_dict(), net.state_dict())
 
 
+@pytest.mark.ci
 def test_held_out_metrics_are_those_of_a_data_loader(run_in, monkeypatch):
     monkeypatch.setattr("fedgen.federation.components.BLOCK", 12)  # which is no multiple of the batch size
     result = run_in(task(model={"metrics": ["auc", "accuracy"]}, training={"batch_size": 5}))
@@ -96,6 +98,7 @@ def fit(model, loader, context):
         optimizer.step()
 
 
+@pytest.mark.ci
 def test_fit_gets_the_collated_batches(run_in):
     own, built_in = run_in(task(training={"fit": fit}), "own"), run_in(task(), "built-in")
     torch.testing.assert_close(trained(own).state_dict(), trained(built_in).state_dict())
@@ -105,6 +108,7 @@ def digits_loss(model, batch):
     return {"loss": cross_entropy(outputs := model(batch[0]), batch[1]), "outputs": outputs, "targets": batch[1]}
 
 
+@pytest.mark.ci
 def test_built_in_data_and_models_agree_with_the_standard_path(tiny, run_in):
     attacked = {"byzantine": {"attack": "label_flip", "clients": 3}}
     own = run_in(tiny(training={"compute_loss": digits_loss}, **attacked), "own")
@@ -117,10 +121,12 @@ def large_loss(model, batch):
     return 100 + cross_entropy(model(batch[0]), batch[1])
 
 
+@pytest.mark.ci
 def test_a_custom_loss_is_not_compared_with_that_of_a_constant_prediction(tiny, run_in):
     assert run_in(tiny(training={"compute_loss": large_loss})).message == ""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "tables",
     [
@@ -161,6 +167,7 @@ def pooled():
     return own_task.records(0, 100)
 
 
+@pytest.mark.ci
 def test_a_partition_by_label_calls_the_label_function():
     data = {"dataset": pooled, "clients": 4, "partition": {"name": "classes", "per_client": 1}}
     federation = Federation(task(data=data | {"label": own_task.label}))
@@ -198,6 +205,7 @@ def linear():
     return nn.Linear(2, 2)
 
 
+@pytest.mark.ci
 def test_only_the_samples_of_batches_are_read_and_changed_data_are_refused(run_in, monkeypatch):
     data = {"dataset": many_clients, "collate": None, "validation": 0}
     training = {"compute_loss": reconstruction, "steps": 1}
@@ -231,6 +239,7 @@ def failing(model, batch):
     return batch["image"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "facts"),
     [
@@ -266,6 +275,7 @@ class ReadsSamples(LocalSgd):
         assert block.x is not None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("training", "fact"), [({"compute_loss": sometimes}, "same scalars"), ({"method": ReadsSamples}, "block.x")]
 )
@@ -274,12 +284,13 @@ def test_a_broken_contract_fails_the_run(training, fact, run_in):
         run_in(task(training=training))
 
 
+@pytest.mark.ci
 def test_a_model_in_double_precision_is_refused_before_training(run_in):
     with pytest.raises(SettingError, match=r"torch.float64.* call .float\(\)"):
         run_in(task(model={"name": own_task.Net().double()}))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_stress_runs_attacks_on_updates_and_refuses_those_on_samples(tmp_path):
     experiment = task(byzantine={"clients": 1})
     result = fedgen.stress(experiment, out=tmp_path / "stress", rules=["median"], attacks=["sign_flip"], quick=True)
@@ -288,7 +299,6 @@ def test_stress_runs_attacks_on_updates_and_refuses_those_on_samples(tmp_path):
         fedgen.stress(experiment, out=tmp_path / "refused", attacks=["label_flip"])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 @pytest.mark.parametrize(
     ("score", "scale"),

@@ -112,6 +112,7 @@ def task_of(make: Callable[[], nn.Module]) -> Task:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", MODULES)
 def test_the_chosen_engine_trains_as_the_reference_does(name: str) -> None:
     make, expected = MODULES[name]
@@ -183,6 +184,7 @@ class Locked(Counted):
         self.lock = Lock()
 
 
+@pytest.mark.release
 def test_modules_are_copied_rather_than_reinitialised(tmp_path: Path) -> None:
     """A module of 100 million weights takes a second to initialise."""
     results = {}
@@ -239,6 +241,7 @@ class Net(torch.nn.Module):
 """
 
 
+@pytest.mark.ci
 def test_a_clients_random_numbers_do_not_depend_on_its_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own("functional", tmp_path, SHARED_DRAWS, monkeypatch)
     settings = {"model": {"name": "functional:Net"}}
@@ -251,6 +254,7 @@ def test_a_clients_random_numbers_do_not_depend_on_its_block(tmp_path: Path, mon
 # A single sample under BatchNorm.
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", [{"epochs": 2}, {"steps": 5}], ids=str)
 def test_a_last_batch_of_one_sample_joins_the_one_before(length: dict[str, int], tmp_path: Path) -> None:
     """Digits over 20 equal clients, 65 samples each: batches of 32 leave one."""
@@ -265,6 +269,7 @@ def test_a_last_batch_of_one_sample_joins_the_one_before(length: dict[str, int],
     assert result.state == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
@@ -290,6 +295,7 @@ class Net(torch.nn.Sequential):
 """
 
 
+@pytest.mark.release
 def test_dropout_gives_one_hash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own("dropping", tmp_path, DROPPING, monkeypatch)
     settings = {"model": {"name": "dropping:Net"}}
@@ -314,6 +320,7 @@ def scalar(outputs, targets):
 """
 
 
+@pytest.mark.ci
 def test_a_custom_loss_is_used_for_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own("measures", tmp_path, MEASURES, monkeypatch)
     squared = run(experiment(model={"name": "logistic", "loss": "measures:Squared"}), tmp_path / "squared")

@@ -58,6 +58,8 @@ def reported(program):
     return {} if task.converts and program.path == "compute_loss" else task.metrics
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["25", "45"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FEDGEN_PROGRAMS", "50"))))
 def test_a_drawn_program_equals_plain_fedavg(seed, tmp_path):
     program = Program.drawn(seed)

@@ -14,7 +14,7 @@ from fedgen.server.screen.run_view import end_line
 RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_all_held_out_sets_have_the_numbers_of_a_plain_loop(run_in):
     result = run_in(experiment(tracking={"report": True}))
     model = result.model()
@@ -30,7 +30,7 @@ def test_all_held_out_sets_have_the_numbers_of_a_plain_loop(run_in):
     assert "dice" not in end_line(result).lower()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("tables", [RING, {"training": {"method": "ditto"}}, {"training": {"method": "local"}}])
 def test_own_models_are_evaluated(tables, run_in):
     result = run_in(experiment(**tables))
@@ -38,7 +38,7 @@ def test_own_models_are_evaluated(tables, run_in):
     assert result.metrics["client_dice"] == pytest.approx(fmean(scores))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_context_names_the_samples(run_in):
     def evaluate(model, loader, context):
         assert not model.training
@@ -60,7 +60,7 @@ def accuracy_loop(model, loader, context):
     return {"accuracy": sum(int((model(x).argmax(1) == y).sum()) for x, y in loader) / len(loader.dataset)}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_it_stops_early_and_rates_a_backdoor_like_the_built_in_evaluation(tiny, run_in):
     stop = {"on": "validation_accuracy", "patience": 2, "min_delta": 0.9}
     built_in = tiny(federation={"rounds": 9, "stop": stop}, byzantine={"attack": "backdoor", "clients": 3})
@@ -96,8 +96,8 @@ def test_an_error_shows_before_training():
         Federation(experiment(training={"evaluate": accuracy_loop}))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
+@pytest.mark.release
+@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.needs("ray"))])
 def test_all_backends_agree(backend, run_in, recwarn):
     def evaluate(model, loader, context):
         return {"dice": plain_test_loop(model, loader.dataset)["dice"] + torch.rand(())}
@@ -109,7 +109,7 @@ def test_all_backends_agree(backend, run_in, recwarn):
     assert not recwarn.list, "workers forward their warnings, which are not raised as errors"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_example_has_the_node_f1_of_scikit_learn(run_in, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "examples")
     f1_score = pytest.importorskip("sklearn.metrics").f1_score

@@ -23,7 +23,7 @@ def accuracy_in(unit):
     return evaluate
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_per_cent_is_shown_like_a_fraction(tiny, tmp_path, capsys):
     def shown(unit):
         experiment = tiny(training={"evaluate": accuracy_in(unit)}, tracking={"report": True})
@@ -41,7 +41,7 @@ def rising(model, loader, context):
     return {"accuracy": 0.5 if not context.round else 40.0}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_value_below_one_has_the_unit_of_its_run(tiny, run_in):
     run = ShownRun(run_in(tiny(training={"evaluate": rising})).folder)
     assert [value for _, value in run.points["accuracy"]] == pytest.approx([0.005, 0.4])
@@ -71,7 +71,7 @@ def constant(model, loader, context):
     return {"error": float(len(next(iter(loader))))}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("evaluate", "data", "warns"),
     [
@@ -87,7 +87,7 @@ def test_ignoring_the_loader_warns_if_several_sets_have_one_score(tiny, run_in, 
     assert (Topic.IGNORED_LOADER in [warning.topic for warning in result.warnings]) == warns
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_table_has_one_unit_for_all_rows(tiny, tmp_path):
     grid = {"training.evaluate": [accuracy_in(1), accuracy_in(100)]}
     study = fedgen.sweep(tiny(), grid=grid, out=tmp_path / "study", progress=False)

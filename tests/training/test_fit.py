@@ -53,7 +53,6 @@ def weights(result):
     return load_file(result.folder / "model.safetensors")
 
 
-@pytest.mark.quick
 def test_a_plain_loop_trains_as_fedgen_does(tiny, run_in):
     tables = {"model": {"name": "mlp", "hidden": [8], "norm": "batch"}, "data": {"augment": ["flip"]}}
     training = {"steps": 3, "optimizer": {"momentum": 0.9}, "schedule": "cosine"}
@@ -62,12 +61,14 @@ def test_a_plain_loop_trains_as_fedgen_does(tiny, run_in):
     assert 1 < custom.records[-1].metrics["train_loss"] < 3
 
 
+@pytest.mark.ci
 def test_the_callers_random_numbers_are_left_alone(tiny, run_in):
     np.random.seed(0)
     run_in(tiny(training={"fit": noisy_fit}, federation={"rounds": 1}))
     assert np.random.rand() == np.random.RandomState(0).rand()
 
 
+@pytest.mark.ci
 def test_fit_receives_the_loader_and_the_context(tiny, run_in):
     SEEN.clear()
     tables = {"data": {"clients": 2}, "training": {"fit": watching, "steps": None}, "federation": {"cohort": 2}}
@@ -84,11 +85,12 @@ def test_fit_receives_the_loader_and_the_context(tiny, run_in):
     assert sorted(seen[3][0].equal(labels) for seen, labels in zip(SEEN, honest, strict=False)) == [False, True]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_training_function_runs_on_a_gpu(on_both):
     on_both(training={"fit": plain})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
@@ -120,7 +122,7 @@ def test_state_comes_back_as_it_was_stored():
         write_trees([{"c": torch.ones(4)}, {}, {}], stored, torch.device("cpu"))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_moon_learns(tmp_path):
     assert fedgen.run(ROOT / "examples/moon.toml", tmp_path / "run").metrics["accuracy"] > 0.85
 
@@ -136,6 +138,7 @@ def differentiates_the_inputs(model, loader, context):
     SEEN.append(model(x).equal(model(x)))
 
 
+@pytest.mark.ci
 def test_frozen_layers_are_not_cached_inside_a_training_function(tiny, run_in):
     SEEN.clear()
     tables = {"model": {"name": frozen_body, "frozen_dropout": False}, "federation": {"rounds": 1, "cohort": 1}}
@@ -150,12 +153,14 @@ def keeps_other_types(model, loader, context):
     context.state.update(half=torch.ones(1, dtype=torch.bfloat16), array=np.arange(3)[::-1], number=np.float32(0.5))
 
 
+@pytest.mark.ci
 def test_the_state_holds_bfloat16_and_numpy_values(tiny, run_in):
     SEEN.clear()
     run_in(tiny(data={"clients": 5}, training={"fit": keeps_other_types}, federation={"rounds": 3}))
     assert {*SEEN} == {"{}", "{'half': tensor([1.], dtype=torch.bfloat16), 'array': array([2, 1, 0]), 'number': 0.5}"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("steps", [None, 7])
 def test_batches_that_are_drawn_for_a_block_equal_those_of_single_clients(steps, tiny, run_in, monkeypatch):
     data = {"partition": {"name": "dirichlet", "alpha": 0.1}}
@@ -168,6 +173,7 @@ def test_batches_that_are_drawn_for_a_block_equal_those_of_single_clients(steps,
     assert passes[:8] == passes[8:]
 
 
+@pytest.mark.ci
 def test_batches_are_drawn_once_per_pass_and_block(tiny, run_in, monkeypatch):
     draw = Mock(wraps=draw_batches)
     monkeypatch.setattr("fedgen.training.trainer.draw_batches", draw)
@@ -182,5 +188,6 @@ def slicing_fit(model, loader, context):
     torch.testing.assert_close(dataset[torch.tensor(3)], dataset[3])
 
 
+@pytest.mark.ci
 def test_a_slice_or_several_indices_give_a_list_of_samples(tiny, run_in):
     assert run_in(tiny(training={"fit": slicing_fit})).state == "completed"

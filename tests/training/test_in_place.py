@@ -35,6 +35,8 @@ def destructive(outputs, targets):
     return outputs.zero_().sum(1) + targets.zero_()
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["debug"])
 @pytest.mark.parametrize("how", ["auto", "sequential", "frozen", "debug"])
 def test_training_and_evaluation_see_the_original_samples(how, tmp_path):
     torch.manual_seed(0)
@@ -52,6 +54,7 @@ def test_training_and_evaluation_see_the_original_samples(how, tmp_path):
     assert result.metrics["accuracy"] == pytest.approx((expected(TEST[0].clone()).argmax(1) == TEST[1]).float().mean())
 
 
+@pytest.mark.ci
 def test_dropout_in_place_on_the_input_is_repeatable(run_in):
     net = nn.Sequential(nn.Dropout(0.5, inplace=True), nn.Linear(4, 3))
     result = run_in(experiment_of(net, CLIENTS, TEST))
@@ -63,6 +66,7 @@ def masking(model, batch):
     return cross_entropy_of(model, batch)
 
 
+@pytest.mark.ci
 def test_compute_loss_leaves_a_built_in_data_set_unchanged(tiny):
     tables = {"model": {"name": nn.Sequential(nn.Flatten(), nn.Linear(64, 10))}, "training": {"compute_loss": masking}}
     federation, original = Federation(tiny(**tables)), Federation(tiny()).dataset

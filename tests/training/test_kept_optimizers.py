@@ -55,6 +55,8 @@ def experiment(federation, rounds=4, **training):
     )
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["fit-federation5-training5"])
 @pytest.mark.parametrize(
     ("loop", "federation", "training"),
     [
@@ -76,12 +78,14 @@ def test_a_custom_loop_equals_the_built_in_one(loop, federation, training, run_i
     assert not [warning for warning in own.warnings if "keep_optimizer" in warning]
 
 
+@pytest.mark.ci
 def test_the_state_survives_a_resume(run_in):
     short = run_in(experiment(GOSSIP, rounds=2, fit=fit, optimizer="adam"), "resumed")
     whole = experiment(GOSSIP, fit=fit, optimizer="adam")
     assert fedgen.run(whole, short.folder, resume=True).sha256 == run_in(whole, "whole").sha256
 
 
+@pytest.mark.ci
 def test_plain_sgd_keeps_nothing(run_in):
     assert run_in(experiment(GOSSIP, fit=fit, optimizer="sgd")).client_sha256 is None
 
@@ -124,12 +128,15 @@ def fit_with_closure(model, loader, context):
         optimizer.step(closure)
 
 
+@pytest.mark.ci
 def test_lbfgs_starts_anew_in_every_round(run_in):
     training = {"fit": fit_with_closure, "optimizer": {"name": torch.optim.LBFGS, "lr": 0.01, "max_iter": 3}}
     by_default = run_in(experiment(GOSSIP, rounds=2, **training), "default")
     assert by_default.sha256 == run_in(experiment(GOSSIP, rounds=2, keep_optimizer=False, **training), "anew").sha256
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["optimizer1"])
 @pytest.mark.parametrize("optimizer", [MOMENTUM, {"name": torch.optim.Adagrad, "lr": 0.05}])
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 def test_a_sparse_embedding_keeps_its_state_like_a_dense_one(optimizer, run_in):

@@ -75,9 +75,8 @@ def plain_step(tracer: Tracer, federation: Federation) -> Counts:
 MODELS = {"resnet-18": {"name": "resnet", "depth": 18}, "transformer": {"name": Transformer}}
 
 
-@pytest.mark.slow
-@pytest.mark.short(model="transformer")
-@pytest.mark.short(model="resnet-18", optimizer={"momentum": 0.9})
+@pytest.mark.ci
+@pytest.mark.release(only=["sgd-resnet-18", "adam-resnet-18"])
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("optimizer", [{}, {"momentum": 0.9}, {"name": "adam"}], ids=["sgd", "momentum", "adam"])
 def test_a_step_has_the_syncs_and_launches_of_a_plain_loop(model: str, optimizer: dict[str, Any], tiny: Tiny) -> None:
@@ -104,6 +103,7 @@ class ChangesItsInput(nn.Linear):
         return super().forward(x.clamp_(max=0.5).flatten(1))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gathered_bytes", [1, 2_500, 1 << 20])
 def test_a_gpu_that_gathers_many_batches_at_once_takes_the_steps_of_the_host(
     gathered_bytes: int, tiny: Tiny, gpu: torch.device, monkeypatch: pytest.MonkeyPatch
@@ -130,7 +130,8 @@ def trained(tiny: Tiny, model: dict[str, Any], **training: Any) -> tuple[Tensor,
         return result.rows.cpu(), result.losses.cpu(), counts.peak - before
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["model1"])
 @pytest.mark.parametrize("model", [{"name": ResNet, "norm": False}, {"name": Transformer}])
 def test_accumulated_gradients_are_those_of_the_whole_batch(model: dict[str, Any], tiny: Tiny) -> None:
     momentum = {"name": "sgd", "lr": 0.01, "momentum": 0.9}
@@ -145,11 +146,12 @@ class Normalised(nn.Sequential):
         super().__init__(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10))
 
 
+@pytest.mark.release
 def test_no_micro_batch_is_a_single_sample_where_a_module_normalises_over_its_batch(tiny: Tiny) -> None:
     assert trained(tiny, {"name": Normalised}, batch_size=5, micro_batch_size=2)[0].isfinite().all()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     "model",
     [
@@ -171,7 +173,7 @@ def test_checkpointed_activations_change_no_bit(
     torch.testing.assert_close(*((each.rows, each.buffers) for each in results), rtol=0, atol=0)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_checkpointed_activations_save_memory(tiny: Tiny) -> None:
     peaks = [trained(tiny, {"name": ResNet}, checkpoint_activations=each)[2] for each in (False, True)]
     assert peaks[1] < 0.6 * peaks[0]
@@ -182,7 +184,7 @@ def test_checkpointed_activations_save_memory(tiny: Tiny) -> None:
     [
         ({"training": {"micro_batch_size": 2, "engine": "vmap"}}, "no effect with training.engine = .vmap"),
         ({"training": {"checkpoint_activations": True, "method": "spsa", "steps": None}}, "computes no gradients"),
-        ({"training": {"micro_batch_size": 2}, "privacy": {"epsilon": 1.0, "unit": "sample"}}, "all samples at once"),
+        ({"training": {"micro_batch_size": 2}, "privacy": {"epsilon": 1.0, "unit": "sample"}}, "DP-SGD decides itself"),
         ({"training": {"checkpoint_activations": True}}, "has no blocks to recompute"),
         ({"model": {"frozen_dtype": "bfloat16"}}, "no weight matrix is frozen"),
     ],

@@ -65,6 +65,7 @@ def test_each_peer_follows_the_schedule_by_its_own_steps():
     assert state["server_optimizer.steps"].tolist() == [[2.0], [3.0]]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_cosine_schedule_at_the_server_spans_the_run(mode, tmp_path):
     """With one step per round, a server's schedule equals that of the clients. A peer's also scales its merge."""

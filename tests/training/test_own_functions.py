@@ -32,6 +32,7 @@ class Cosine(nn.Module):
         return functional.cross_entropy(self.log_scale.exp() * outputs, targets, reduction="none")
 
 
+@pytest.mark.ci
 def test_the_parameters_of_a_loss_get_a_note_and_no_gradient(run_in):
     criterion = Cosine()
     training = {"compute_loss": lambda model, batch: criterion(model(batch[0]), batch[1]).mean()}
@@ -41,12 +42,14 @@ def test_the_parameters_of_a_loss_get_a_note_and_no_gradient(run_in):
     assert not missing(notes_before(linear(), model={"loss": criterion}), "log_scale'", "outside the model")
 
 
+@pytest.mark.ci
 def test_a_penalty_on_the_scripts_module_gets_a_note():
     net = linear()
     training = {"compute_loss": lambda model, batch: cross_entropy_of(model, batch) + net.weight.abs().sum()}
     assert "'net.weight'" in notes_before(net, training=training)
 
 
+@pytest.mark.ci
 def test_layers_in_a_plain_list_get_a_note():
     class Listed(nn.Linear):
         def __init__(self):
@@ -59,6 +62,7 @@ def test_layers_in_a_plain_list_get_a_note():
     assert "'blocks[0].weight'" in notes_before(Listed())
 
 
+@pytest.mark.ci
 def test_the_input_of_a_gradient_penalty_is_no_parameter():
     def compute_loss(model, batch):
         loss = cross_entropy_of(model, [x := batch[0].requires_grad_(), batch[1]])
@@ -78,6 +82,7 @@ def test_a_parameter_group_by_identity_gets_a_note(training):
     assert not missing(found, "group 1 is empty", "leaves out 'bias'", "copies")
 
 
+@pytest.mark.ci
 def test_a_training_step_that_is_not_called_gets_a_note():
     class Lightning(nn.Linear):
         def training_step(self, batch, number):
@@ -88,6 +93,7 @@ def test_a_training_step_that_is_not_called_gets_a_note():
     assert "training_step" not in notes_before(Lightning(4, 3), training=training)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("outputs", "expected"), [(1, (torch.float32, (1,))), (2, (torch.int64, ()))])
 def test_a_loop_gets_a_column_of_labels_as_it_is_or_with_a_note(outputs, expected, run_in):
     seen = set()
@@ -116,6 +122,7 @@ def decaying(parameters):
     return torch.optim.Adam(parameters, lr=0.01, weight_decay=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("engine", "routes"), [("auto", True), ("sequential", False), ("vmap", False)])
 def test_an_optimiser_of_torch_skips_a_parameter_without_a_gradient(engine, routes, run_in):
     net = Heads(routes)
@@ -124,18 +131,21 @@ def test_an_optimiser_of_torch_skips_a_parameter_without_a_gradient(engine, rout
     assert "weight decay" not in notes_of(result)
 
 
+@pytest.mark.ci
 def test_dp_sgd_skips_it_too(run_in):
     net = Heads(routes=False)
     tables = {"training": {"optimizer": decaying, "batch_size": 4}, "privacy": {"epsilon": 5.0, "unit": "sample"}}
     assert_same_state(run_in(experiment_of(net, CLIENTS, TEST, **tables)).model().heads[1], net.heads[1])
 
 
+@pytest.mark.ci
 def test_fedrep_skips_it_too(run_in):
     net = nn.Sequential(nn.Linear(4, 4), Heads(routes=False))
     result = run_in(experiment_of(net, CLIENTS, TEST, training={"optimizer": decaying, "method": "fedrep"}))
     assert_same_state(result.model()[1].heads[1], net[1].heads[1])
 
 
+@pytest.mark.ci
 def test_a_kept_optimiser_starts_each_parameter_at_its_first_gradient(run_in):
     net, (x, y) = Heads(routes=True), samples(sizes=(7,))[0][0]
     clients = [(x[:1].expand(7, -1), y[:1].expand(7))]  # the batches of 4 and 3 do not depend on the shuffling
@@ -153,6 +163,7 @@ def test_a_kept_optimiser_starts_each_parameter_at_its_first_gradient(run_in):
     assert_same_state(result.model(), net)
 
 
+@pytest.mark.ci
 def test_a_built_in_optimiser_decays_it_with_a_note(run_in):
     net = Heads(routes=False)
     result = run_in(experiment_of(net, CLIENTS, TEST, training={"optimizer": {"name": "sgd", "weight_decay": 0.5}}))
@@ -182,6 +193,7 @@ top.lower_is_better = False
 WEIGHTS = {"weight": [1.0, 2.0, 4.0], "label_smoothing": 0.1}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("setting", "loss"),
     [
@@ -200,6 +212,7 @@ def test_a_loss_takes_settings(setting, loss, run_in):
     )
 
 
+@pytest.mark.release
 def test_a_setting_of_the_loss_can_be_swept(tmp_path):
     experiment = experiment_of(linear(), CLIENTS, TEST, model={"loss": focal})
     fedgen.sweep(experiment, grid={"model.loss.gamma": [0.0, 2.0]}, out=tmp_path / "study", runs_at_once=1)
@@ -217,6 +230,7 @@ def with_outputs(model, batch):
     return {"loss": cross_entropy_of(model, batch), "outputs": model(batch[0]), "targets": batch[1]}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_task", [False, True])
 def test_metrics_and_collate_take_settings(has_task, run_in):
     task = {"training": {"compute_loss": with_outputs}, "data": {"collate": {"name": scaled_batch, "scale": -2.0}}}
@@ -248,6 +262,7 @@ def falling(round, planned_rounds, power=1):
     return (1 - round / planned_rounds) ** power
 
 
+@pytest.mark.ci
 def test_a_schedule_may_be_a_function_of_the_round(run_in):
     result = run_in(experiment_of(linear(), CLIENTS, TEST, training={"schedule": {"name": falling, "power": 2}}))
     assert_same_state(result.model(), plain_fedavg(linear(), CLIENTS, schedule=lambda round: (1, 0.25)[round]))
@@ -278,6 +293,7 @@ def masking(model, batch):
     return result | {"loss": losses[result["targets"] != 0].mean()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("compute_loss", "ignored", "is_left_out", "note"),
     [
@@ -299,6 +315,7 @@ def test_padding_can_be_left_out_and_the_loss_weighted_by_tokens(compute_loss, i
     assert ("padding" in notes_of(result)) == bool(note)
 
 
+@pytest.mark.ci
 def test_the_ignore_index_of_another_loss_does_not_count():
     def compute_loss(model, batch):
         other = functional.cross_entropy(model(batch[0]), 2 - batch[1], ignore_index=0)
@@ -312,13 +329,14 @@ def test_a_batch_weight_must_be_a_scalar_of_the_result():
         notes_before(linear(), training={"compute_loss": with_outputs, "batch_weight": "tokens"})
 
 
+@pytest.mark.ci
 def test_a_requested_accuracy_that_cannot_be_computed_gets_a_note():
     training = {"compute_loss": cross_entropy_of}
     assert "accuracy cannot be computed" in notes_before(linear(), training=training, model={"metrics": ["accuracy"]})
     assert "accuracy" not in notes_before(linear(), training=training)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_resumed_run_does_not_take_the_default_accuracy_for_a_request(tiny, tmp_path):
     for rounds in (1, 2):
         experiment = tiny(training={"compute_loss": cross_entropy_of}, federation={"rounds": rounds})
@@ -326,13 +344,14 @@ def test_a_resumed_run_does_not_take_the_default_accuracy_for_a_request(tiny, tm
     assert "accuracy cannot be computed" not in (tmp_path / "run/events.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_a_requested_metric_of_a_gan_gets_a_note(tiny):
     gan = {"name": "gan", "networks": "mlp", "metrics": ["auc"]}
     assert "'auc' cannot be computed" in " ".join(notes(Federation(tiny(model=gan, training={"method": "fedsyn"}))))
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_local_ray_workers_have_the_scripts_import_path(tmp_path, monkeypatch, run_in):
     (library := tmp_path / "library").mkdir()
     (library / "lab_on_the_path.py").write_text("import torch\n\nclass Net(torch.nn.Linear):\n    pass\n")

@@ -53,6 +53,7 @@ def test_rounds_that_train_nothing_are_named(
     assert f"learning rate of 0 in round {first}, and federation.rounds = 12" in note
 
 
+@pytest.mark.ci
 def test_an_extended_run_keeps_training_unless_its_schedule_has_ended(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -67,6 +68,7 @@ def test_an_extended_run_keeps_training_unless_its_schedule_has_ended(
     assert "reaches a learning rate of 0 in round 3" in (ended.folder / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_clients_finetune_at_the_full_rate(
     mode: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -94,6 +96,7 @@ def test_spsa_refuses_an_eps_of_zero(tiny: Callable[..., Experiment]) -> None:
     assert min(recipe.eps(step) for step in range(9)) > 0
 
 
+@pytest.mark.ci
 def test_worker_momentum_is_a_bias_corrected_moving_average(tiny: Callable[..., Experiment]) -> None:
     """After t updates the client sends sum_s beta^(t - s) g_s / sum_s beta^(t - s), whenever it took part."""
     federation = Federation(tiny(training={"wrappers": ["worker_momentum"]}))

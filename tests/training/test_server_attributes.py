@@ -80,7 +80,7 @@ def test_modes_passes_weights_and_the_servers_own_attributes_may_change(change):
     assert model(torch.randn(4, 64)).shape == (4, 10)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_round_fails_and_the_advised_way_works(tiny, tmp_path):
     rates = set()
 

@@ -46,6 +46,7 @@ def assert_alike(one: TrainedBlock, other: TrainedBlock) -> None:
     assert torch.equal(one.report.metrics["train_loss"], other.report.metrics["train_loss"])
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 @pytest.mark.parametrize("model", [{}, {"dropout": 0.5}], ids=["plain", "dropout"])
@@ -58,6 +59,7 @@ def test_the_sum_equals_that_of_materialised_updates(
     assert_alike(found, written(federation, monkeypatch))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_client_is_rejected_as_if_its_update_were_materialised(
     engine: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
@@ -79,6 +81,7 @@ WRITTEN: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("case", WRITTEN)
 def test_updates_are_materialised_where_they_are_needed(

@@ -55,6 +55,8 @@ class SharedState(Counting):
         self.param_groups[0]["k"] = self.param_groups[0].get("k", 0) + 1
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["Adafactor-True-auto"])
 @pytest.mark.parametrize(
     ("create", "keep", "engine"),
     [
@@ -85,6 +87,7 @@ def test_training_agrees_with_plain_torch(create, keep, engine, tmp_path):
     torch.testing.assert_close(run(given, tmp_path).model().state_dict(), net.state_dict(), atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.release
 def test_clients_keep_their_own_state_also_after_a_resume(tmp_path):
     settings = {"clients": 3, "keep_optimizer": True}
     ours = run(experiment({"name": "sgd", "lr": 0.05, "momentum": 0.5}, **settings), tmp_path / "ours")
@@ -95,6 +98,7 @@ def test_clients_keep_their_own_state_also_after_a_resume(tmp_path):
     assert resume(part.folder, rounds=3).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("optimizer", "training", "words"),
     [
@@ -111,12 +115,14 @@ def test_unsupported_optimiser_settings_are_refused(optimizer, training, words, 
         run(experiment(optimizer, **training), tmp_path)
 
 
+@pytest.mark.ci
 def test_a_gpu_gives_the_same_model(gpu, tmp_path):
     given = experiment(optim.Adam, keep_optimizer=True).replace(model={"loss": nn.NLLLoss(torch.tensor([1.0, 2, 3]))})
     there = run(given.replace(training={"device": "cuda"}), tmp_path / "gpu").model()
     torch.testing.assert_close(there.state_dict(), run(given, tmp_path / "cpu").model().state_dict())
 
 
+@pytest.mark.ci
 def test_a_training_loop_may_use_a_closure(tmp_path):
     def fit(model, loader, context):
         def closure():
@@ -130,6 +136,7 @@ def test_a_training_loop_may_use_a_closure(tmp_path):
     assert run(experiment(optim.LBFGS, rounds=1, fit=fit), tmp_path).metrics["accuracy"] > 0.7
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["sequential", "vmap"])
 def test_a_client_has_one_optimizer_for_all_its_steps(engine, tmp_path):
     class Recording(optim.Adam):

@@ -52,7 +52,6 @@ def listed_batches(
 LENGTH = st.one_of(st.tuples(st.integers(1, 3), st.none()), st.tuples(st.none(), st.integers(1, 9)))
 
 
-@pytest.mark.quick
 @given(COUNTS, st.integers(1, 10), LENGTH, st.integers(0, 99), st.integers(1, 3))
 @settings(max_examples=100)
 def test_batches_are_those_of_the_plain_list(
@@ -71,7 +70,6 @@ def test_batches_are_those_of_the_plain_list(
         assert int(batches.steps[row]) == len(expected)
 
 
-@pytest.mark.quick
 @given(COUNTS, st.integers(1, 10), st.integers(1, 3))
 @settings(max_examples=100)
 def test_every_epoch_visits_each_sample_once(counts: list[int], batch_size: int, epochs: int) -> None:
@@ -125,6 +123,7 @@ def test_epochs_are_shuffled_differently_and_so_are_rounds() -> None:
     assert draw_batches(replace(block, round=5), 5, 1, None).index[0, 0].tolist() != drawn[0]
 
 
+@pytest.mark.ci
 @given(COUNTS, COUNTS, st.integers(1, 4), LENGTH)
 @settings(max_examples=100)
 def test_a_clients_batches_do_not_depend_on_block_mates(
@@ -151,6 +150,8 @@ SETTINGS = st.builds(
 ) | st.builds(Adam, lr=st.just(0.01), epsilon=st.just(1e-3), weight_decay=st.sampled_from([0.0, 0.1]))
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["mlp"])
 @pytest.mark.parametrize("name", MODELS)
 @given(COUNTS, SETTINGS, st.integers(1, 5), LENGTH, st.integers(0, 9), st.booleans())
 @settings(max_examples=20)
@@ -326,6 +327,7 @@ def test_server_sgd_of_lr_1_is_federated_averaging() -> None:
     assert state == {}
 
 
+@pytest.mark.ci
 @given(st.integers(1, 4), st.integers(1, 9), st.sampled_from([0.0, 0.5]), st.integers(0, 99))
 @settings(max_examples=100)
 def test_server_sgd_gives_the_same_bits_for_stacked_and_single_models(

@@ -94,7 +94,7 @@ def test_inversion_finds_the_place_colour_and_class_of_a_planted_trigger() -> No
     assert found.losses.argmin() == 1
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("short")
 @pytest.mark.parametrize("shape", [(8, 8), (3, 8, 10), (8, 10, 3)])
 def test_any_image_layout_and_number_of_classes_and_nothing_else_changes(shape: tuple[int, ...]) -> None:
@@ -112,7 +112,7 @@ def test_any_image_layout_and_number_of_classes_and_nothing_else_changes(shape: 
     assert torch.equal(torch.get_rng_state(), generator)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_loses_its_backdoor_and_keeps_its_accuracy(tiny: Tiny, run_in: RunIn) -> None:
     attack = {"name": "backdoor", "size": 2, "corner": "bottom_left", "target": 4}
     experiment = tiny(
@@ -133,6 +133,7 @@ def test_a_run_loses_its_backdoor_and_keeps_its_accuracy(tiny: Tiny, run_in: Run
         trained_model(result.folder, None, True)
 
 
+@pytest.mark.ci
 def test_no_uncleaned_round_is_named_as_the_best(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -159,6 +160,7 @@ def test_trusted_samples_neither_validate_nor_belong_to_clients_or_the_rule(tiny
     assert torch.equal(together, Federation(tiny(data=ON["data"])).validation_indices)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("short")
 def test_a_resumed_run_has_the_same_hash(tiny: Tiny, run_in: RunIn, tmp_path: Path) -> None:
     experiment = tiny(**ON, federation={"rounds": 3}, runtime={"checkpoint_every": 1})
@@ -169,13 +171,14 @@ def test_a_resumed_run_has_the_same_hash(tiny: Tiny, run_in: RunIn, tmp_path: Pa
     assert resume(tmp_path / "stopped").sha256 == whole.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.usefixtures("short")
 def test_it_runs_on_the_gpu(on_both: Callable[..., tuple[Result, Result]]) -> None:
     _, there = on_both(**ON)
     assert there.state == "completed"
 
 
+@pytest.mark.ci
 def test_the_baselines_of_a_stress_test_do_not_unlearn(tiny: Tiny) -> None:
     cases = plan_cases(tiny(**ON), [], ["none"], quick=False)
     unlearns = {
@@ -208,6 +211,7 @@ def test_it_is_refused_where_it_cannot_work(tables: dict[str, Any], reason: str,
         Federation(tiny(**ON | tables))
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("short")
 @pytest.mark.parametrize("scale", ["logits", "probabilities"])
 def test_one_output_is_unlearned_as_the_second_of_two_logits(scale) -> None:

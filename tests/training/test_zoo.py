@@ -280,7 +280,6 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
 
 @pytest.mark.parametrize("engine", [name for name in registry.members("engine") if name != "reference"])
 @pytest.mark.parametrize("name", ZOO)
-@pytest.mark.short  # CI runs every combination
 def test_an_engine_agrees_with_the_reference_or_refuses(name: str, engine: str) -> None:
     specimen = ZOO[name]
     task = task_of(specimen)
@@ -310,6 +309,7 @@ def test_auto_chooses_by_trial_and_says_why(name: str) -> None:
     assert bool(reason) == (engine == "sequential")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ZOO)
 def test_a_client_does_not_depend_on_who_shares_its_block(name: str) -> None:
     """With the engine that is chosen, what a client draws included."""

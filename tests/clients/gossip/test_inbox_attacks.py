@@ -63,6 +63,7 @@ def inbox_of(
     return senders, own[senders] - own[receiver], attack_context
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("rule", [("mean",), ("median",), ("mean", "variance_correction"), ("krum", "nnm")])
 @pytest.mark.parametrize("attack", ["ipm", "alie", "gaussian", "sign_flip", {"name": "ipm", "optimize": True}])
 def test_every_inbox_is_attacked_as_the_reference_of_one_receiver_says(attack: Any, rule: tuple[str, ...]) -> None:
@@ -131,8 +132,23 @@ def run_attack(tmp_path_factory):
     return run_once
 
 
-@pytest.mark.slow
-@pytest.mark.short(attack="ipm")
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "alie-rounds",
+        "constant-events",
+        "diluted_backdoor-rounds",
+        "dropped-events",
+        "forged-rounds",
+        "gaussian-events",
+        "ipm-events",
+        "min_max-events",
+        "neurotoxin-rounds",
+        "poisoned_fl-events",
+        "statistics-rounds",
+        "zeros-events",
+    ]
+)
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("attack", registry.members("attack"))
 def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_attack: Callable[..., Result]) -> None:
@@ -143,12 +159,16 @@ def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_attack
     assert (result.sha256 == honest.sha256) == (attack in ("none", "statistics"))  # this model has no statistics
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("backend", "clock"),
     [
         ("serial", "rounds"),
         ("serial", "events"),
-        *(pytest.param("ray", clock, marks=[pytest.mark.slow, pytest.mark.ray]) for clock in ("rounds", "events")),
+        *(
+            pytest.param("ray", clock, marks=[pytest.mark.release, pytest.mark.needs("ray")])
+            for clock in ("rounds", "events")
+        ),
     ],
 )
 def test_an_attacks_memory_of_each_neighbour_survives_a_resume(backend: str, clock: str, tmp_path: Path) -> None:
@@ -169,6 +189,7 @@ def test_per_neighbour_attacks_are_refused_with_a_server() -> None:
         attacked("ipm", federation={"mode": "star", "cohort": 1.0})
 
 
+@pytest.mark.ci
 def test_inboxes_of_different_sizes_may_get_different_attacks(run_in: Callable[..., Result]) -> None:
     """What a rule says of every sender has another shape in every inbox, and is no matter of the peers."""
     experiment = attacked("gaussian", "flag", faults={"loss": 0.3})

@@ -142,7 +142,7 @@ def holders(tokenizer):
     ]
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("kind", ["fast", "subclass", "python"])
 def test_a_tokenizer_counts_by_its_vocabulary_and_settings(kind):
     tokenizer = new_tokenizer(kind)
@@ -168,7 +168,7 @@ def test_a_tokenizer_counts_by_its_vocabulary_and_settings(kind):
             assert old[1] != new[1]
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_run_that_calls_a_tokenizer_starts_again_and_resumes(tmp_path):
     def new_experiment(rounds):
         tokenizer = new_tokenizer("fast")

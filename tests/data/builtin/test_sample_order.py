@@ -91,6 +91,7 @@ def test_seeded_partitions_do_not_depend_on_the_source(experiment, tmp_path):
     assert shards_of(experiment({"name": "dirichlet"})) == before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["shards.json.gz", "copy.json.gz"])
 def test_stored_shards_select_their_samples_again(experiment, tmp_path, name):
     first = Federation(experiment({"name": "dirichlet"}))
@@ -104,6 +105,7 @@ def test_stored_shards_select_their_samples_again(experiment, tmp_path, name):
     assert sorted(LABELS[in_file[0]]) == first.dataset.y[shards[0]].tolist()
 
 
+@pytest.mark.ci
 def test_lists_of_unknown_origin_get_a_note_or_a_warning(experiment, tmp_path):
     def level(partition, **data):
         note = order_notes.sample_order_note(Federation(experiment(partition, **data)))
@@ -119,7 +121,7 @@ def test_lists_of_unknown_origin_get_a_note_or_a_warning(experiment, tmp_path):
     assert [*map(level, ["lists.json", LISTS])] == ["warning", ""]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stored_run_keeps_its_samples_and_warns(experiment, run_in):
     earlier = experiment(legacy_order=True)
     assert earlier.identity != experiment().identity
@@ -132,7 +134,7 @@ def test_a_stored_run_keeps_its_samples_and_warns(experiment, run_in):
     assert fedgen.resume(folder, rounds=3).sha256 == longer.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_with_lists_refuses_a_reordered_file(experiment, run_in, tmp_path):
     folder = run_in(experiment()).folder
     write_mnist(tmp_path, slice(None, None, -1))
@@ -182,7 +184,7 @@ def test_runs_on_equal_samples_do_not_differ_in_their_version():
         assert columns([earlier, earlier | {"legacy_order": False}], "aa") == expected
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stored_study_names_the_setting_for_lists_from_load_data(experiment, tmp_path):
     fedgen.sweep(experiment(LISTS, legacy_order=True), out=tmp_path / "study", seeds=1, progress=False)
     with pytest.raises(fedgen.SettingError, match=r"give it data\.legacy_order = true"):

@@ -88,6 +88,7 @@ def test_a_wrong_path_is_reported_with_its_setting(tmp_path: Path) -> None:
         Features(path="mine/all.npz").load(tmp_path)
 
 
+@pytest.mark.ci
 def test_patches_are_learned_without_labels_and_distinguish_digits() -> None:
     digits = Digits().load(Path())
     encoder = Patches(filters=32, size=3, patches=5_000)
@@ -102,6 +103,7 @@ def test_patches_are_learned_without_labels_and_distinguish_digits() -> None:
     assert learned > plain > 0.9
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", {*registry.members("encoder")} - {"hub"})  # test_hub.py has pretrained ones
 def test_every_encoder_gives_one_row_an_image(name: str) -> None:
     images = torch.rand(20, 1, 9, 9, generator=torch.Generator().manual_seed(0))
@@ -159,6 +161,7 @@ def test_encoders_that_do_not_fit_are_explained(
         Encoded(**{"dataset": "digits", **chosen}).load(tmp_path)
 
 
+@pytest.mark.ci
 def test_an_experiment_runs_from_raw_images_to_the_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One experiment: encode, exchange statistics, train, and the same again from what was kept."""
     encoded = {"name": "encoded", "dataset": "digits", "parameters": {"size": 3, "filters": 16, "patches": 2000}}

@@ -43,7 +43,8 @@ def test_a_head_without_a_gpu_encodes_and_sends_its_embeddings(encoded: Callable
     assert not is_shipped(encoded("cpu"), load_dataset(encoded("cpu")), local=False)
 
 
-@pytest.mark.transformers
+@pytest.mark.release
+@pytest.mark.needs("hub")
 def test_a_sentence_encoder_of_the_hub_runs_on_the_gpu_and_leaves_it() -> None:
     pytest.importorskip("sentence_transformers")
     encoder = HubTextEncoder(pretrained="sentence-transformers/all-MiniLM-L6-v2")
@@ -62,7 +63,7 @@ GGEUR: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", GGEUR)
 def test_ggeur_moves_no_samples_between_host_and_gpu(case: str, tiny: Tiny, run_in: Callable[..., Result]) -> None:
     def experiment(device: str) -> Experiment:

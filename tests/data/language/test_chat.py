@@ -37,7 +37,7 @@ from fedgen.server.cli import main
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 TURNS = [{"role": ("user", "assistant")[n % 2], "content": f"w{n}"} for n in range(4)]
 
@@ -109,6 +109,7 @@ def test_answers_that_are_only_context_are_not_scored(template: str, tmp_path: P
     assert all("W1" in row for row in marked(loaded(tmp_path, template, records, legacy=True)))
 
 
+@pytest.mark.ci
 def test_a_message_that_the_template_loses_is_restored_or_named(tmp_path: Path) -> None:
     records = [{"system": "w9", "prompt": "w0", "completion": "w1", "id": 1}]
     without = TEMPLATE.replace("in messages", "in messages if m.role != 'system'")
@@ -151,6 +152,7 @@ def test_exact_match_generates_from_the_generation_prompt(template: str, tmp_pat
     assert intake.exact_match(answer, dataset.x[-1:], dataset.y[-1:]).tolist() == [1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "settings",
     [
@@ -176,6 +178,7 @@ def test_a_generation_config_applies_as_to_each_prompt_alone(settings: dict[str,
         assert answer == [token for token in ids[0, len(prompt) :].tolist() if token not in stop]
 
 
+@pytest.mark.ci
 def test_a_token_without_an_embedding_is_refused_only_where_it_occurs(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder / "llama", tmp_path / "llama")
     tokenizer = word_tokenizer(TEMPLATE)
@@ -190,6 +193,7 @@ def test_a_token_without_an_embedding_is_refused_only_where_it_occurs(folder: Pa
         Federation(finetuning(tmp_path, "llama"))
 
 
+@pytest.mark.ci
 def test_a_stored_run_resumes_with_the_messages_that_it_read(folder: Path, tmp_path: Path) -> None:
     file = write_jsonl(tmp_path / "a.jsonl", [{"history": [["w0", "w1"]], "instruction": "w2", "output": "w3"}])
     old = finetuning(folder, "llama", {**CHAT, "train": file, "test": file, "legacy": True})
@@ -253,6 +257,8 @@ def plain_model(folder: Path, name: str) -> tuple[Any, dict[str, torch.Tensor]]:
     return transformers.AutoModelForCausalLM.from_pretrained(folder / name), {**batch, "labels": labels}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["llama-training2"])
 @pytest.mark.parametrize(
     ("name", "training"),
     [("llama", {}), ("llama", {"micro_batch_size": 2}), ("llama", {"engine": "reference"}), ("t5", {}), ("bart", {})],
@@ -269,6 +275,7 @@ def test_training_has_the_losses_of_transformers(name: str, training: Any, folde
     assert [*result.history["train_loss"], result.metrics["loss"]] == pytest.approx(losses, abs=1e-4)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["llama", "gpt"])
 def test_dp_sgd_gets_the_gradient_of_each_samples_mean_loss(name: str, folder: Path, tmp_path: Path) -> None:
     private = finetuning(folder, name, trained="lora").replace(privacy={"epsilon": 8.0, "unit": "sample"})
@@ -282,6 +289,7 @@ def test_dp_sgd_gets_the_gradient_of_each_samples_mean_loss(name: str, folder: P
         torch.testing.assert_close(gradient, expected, atol=1e-4, rtol=1e-3)
 
 
+@pytest.mark.release
 def test_spsa_measures_the_loss_per_token(folder: Path, tmp_path: Path) -> None:
     spsa = {"method": {"name": "spsa", "eps": 1e-5}, "steps": None, "keep_optimizer": None, "optimizer": "sgd"}
     result = fedgen.run(finetuning(folder, "llama").replace(training=spsa), tmp_path)
@@ -289,6 +297,8 @@ def test_spsa_measures_the_loss_per_token(folder: Path, tmp_path: Path) -> None:
     assert result.history["train_loss"][0] == pytest.approx(model(**batch).loss.item(), abs=1e-4)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["gpt"])
 @pytest.mark.parametrize("name", ["llama", "gpt", "t5"])
 def test_generation_is_that_of_transformers_and_exact_match_compares_it(
     name: str, folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -338,6 +348,7 @@ def test_an_answer_that_the_tokenizer_cannot_write_is_never_matched(tmp_path: Pa
         assert intake.exact_match(lambda prompts, decoding: generated, dataset.x, dataset.y).tolist() == expected
 
 
+@pytest.mark.ci
 def test_an_answer_does_not_depend_on_the_other_prompts() -> None:
     """RWKV ignores the attention mask, and would read the padding."""
     torch.manual_seed(0)
@@ -348,6 +359,7 @@ def test_an_answer_does_not_depend_on_the_other_prompts() -> None:
     assert generate(module, module, 16, prompts, decoding) == alone
 
 
+@pytest.mark.ci
 def test_prompts_come_in_many_forms_and_bad_ones_are_named(folder: Path, tmp_path: Path) -> None:
     result = fedgen.run(finetuning(folder, "llama"), tmp_path / "run")
     (tmp_path / "prompts.txt").write_text("w1 w2\n\nw3\n")
@@ -362,6 +374,7 @@ def test_prompts_come_in_many_forms_and_bad_ones_are_named(folder: Path, tmp_pat
     assert result.predict(["", "w1 " * 100, "w3"], skip=True).texts == ("", "", expected[1])
 
 
+@pytest.mark.release
 def test_other_language_models_generate_too(folder: Path, tmp_path: Path) -> None:
     """A model trained on a corpus continues its prompt, and fedgen's own GPT learns from conversations."""
     continuing = fedgen.run(finetuning(folder, "gpt", CORPUS), tmp_path / "corpus")
@@ -375,6 +388,7 @@ def test_other_language_models_generate_too(folder: Path, tmp_path: Path) -> Non
     assert result.predict(conversations()[0][0]["content"]).texts == (conversations()[0][1]["content"],)
 
 
+@pytest.mark.ci
 def test_startup_reports_progress_and_computes_few_tokens(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lengths: list[int] = []
     forward = transformers.LlamaModel.forward
@@ -391,6 +405,7 @@ def test_startup_reports_progress_and_computes_few_tokens(folder: Path, monkeypa
     assert {"tokenising", "loading", "checking"} == {line.split()[0] for line in lines}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "data", "message"),
     [
@@ -407,6 +422,7 @@ def test_a_model_that_does_not_fit_its_task_is_refused(
         fedgen.run(finetuning(folder, name, data), tmp_path)
 
 
+@pytest.mark.ci
 def test_a_bidirectional_model_is_refused_without_a_trial(folder: Path, tmp_path: Path) -> None:
     """Weights in bfloat16 are too coarse to compare outputs."""
     config = transformers.XLNetConfig(vocab_size=len(VOCABULARY), d_model=16, n_layer=1, n_head=2, d_inner=8)
@@ -418,6 +434,7 @@ def test_a_bidirectional_model_is_refused_without_a_trial(folder: Path, tmp_path
         )
 
 
+@pytest.mark.ci
 def test_sentence_pairs_are_joined_as_the_tokenizer_joins_them(folder: Path, tmp_path: Path) -> None:
     result = fedgen.run(finetuning(folder, "masked", {**TEXTS, "text_pair": "second", "length": 12}), tmp_path / "run")
     pairs = [(prompt["content"], answer["content"]) for prompt, answer in conversations()]
@@ -433,12 +450,14 @@ def test_sentence_pairs_are_joined_as_the_tokenizer_joins_them(folder: Path, tmp
         result.predict(["w1"])
 
 
+@pytest.mark.ci
 def test_the_model_transformers_brings_its_tokenizer(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder / "llama", tmp_path / "own")
     experiment = finetuning(folder, "llama").replace(model={"name": "transformers", "folder": str(tmp_path / "own")})
     assert Federation(experiment).dataset.sha256 == Federation(finetuning(folder, "llama")).dataset.sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["page.csv", "page.jsonl"])
 def test_conversations_may_be_in_a_named_encoding(name: str, folder: Path) -> None:
     expected = loaded(folder, TEMPLATE, [{"prompt": "w0", "completion": "w1"}])

@@ -9,7 +9,7 @@ from fedgen import Experiment
 from fedgen.custom.records import LabelledRecords
 from fedgen.federation import Federation
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 datasets = pytest.importorskip("datasets", reason='pip install ".[hub]" runs this test')
 
 TEXTS = [f"w{n % 12} w{n // 12}" for n in range(20)]
@@ -81,6 +81,7 @@ def test_the_config_of_the_trained_model_names_its_logits(classifier, tmp_path):
     assert logits_by_name(model) == logits_by_name(model.model)
 
 
+@pytest.mark.release(unless=["True"])
 @pytest.mark.parametrize("is_object", [False, True])
 def test_a_study_on_a_model_in_a_folder_keeps_its_runs(classifier, tmp_path, is_object):
     model = pytest.importorskip("transformers").AutoModelForSequenceClassification.from_pretrained(classifier)
@@ -156,6 +157,14 @@ def with_three_outputs(classifier, tmp_path_factory):
 
 
 # The declared classes, the two numbers that have samples, and the outputs of the saved head that these must get.
+@pytest.mark.release(
+    unless=[
+        "False-names1-numbers1-outputs1",
+        "False-names3-numbers3-outputs3",
+        "True-names2-numbers2-outputs2",
+        "True-names4-numbers4-outputs4",
+    ]
+)
 @pytest.mark.parametrize(
     ("names", "numbers", "outputs"),
     [

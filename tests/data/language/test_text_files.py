@@ -14,7 +14,7 @@ from fedgen.data.language.texts import Tokenizer
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 
-NAMES = ["corpus", "tokenised", pytest.param("chat", marks=pytest.mark.transformers)]
+NAMES = ["corpus", "tokenised", pytest.param("chat", marks=pytest.mark.needs("hub"))]
 SIZES = {"0": 6, "2": 8, "10": 10}
 
 
@@ -126,7 +126,7 @@ def test_a_fraction_is_held_out_even_if_other_test_files_exist(experiment, folde
     assert (data.client.bincount() + data.test_owner.bincount(minlength=3)).tolist() == [*SIZES.values()]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_of_an_earlier_release_keeps_the_test_file_of_banking77(experiment, folder):
     (folder / "banking77").mkdir()
     (folder / "banking77/test.csv").write_text("text\nw1 w2 w3 w4\n")
@@ -191,7 +191,7 @@ def test_dirichlet_needs_a_column_of_a_corpus(experiment, by, named):
         Federation(experiment("corpus", {"clients": 2, "partition": {"name": "dirichlet", **by}}, train="all.jsonl"))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_only_unused_text_gets_the_advice_to_move_it(experiment, folder):
     write_jsonl(folder / "hints.jsonl", records(5, hint="this sentence was meant for the model"))
     warning, note = fedgen.load_data(experiment("chat", train="hints.jsonl")).remarks
@@ -232,7 +232,7 @@ def test_a_folder_leaves_out_its_test_file_and_warns_of_a_merged_file(experiment
     )
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("name", ["chat", "corpus", "tokenised"])
 def test_data_sets_of_hugging_face_equal_their_files(experiment, name):
     datasets = pytest.importorskip("datasets")
@@ -253,7 +253,7 @@ def test_data_sets_of_hugging_face_equal_their_files(experiment, name):
         fedgen.load_data(experiment(name, train=datasets.DatasetDict(train=train[0], test=test[0])))
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_run_on_a_data_set_resumes_and_notices_any_changed_row(experiment, tmp_path):
     datasets = pytest.importorskip("datasets")
 
@@ -269,7 +269,8 @@ def test_a_run_on_a_data_set_resumes_and_notices_any_changed_row(experiment, tmp
     assert resumed.metrics["loss"] == fedgen.run(with_rows(rows, 2)).metrics["loss"]
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["model0"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize(
     "model", [{"loss": "mean_squared_error"}, {"loss": torch.nn.MSELoss(), "metrics": ["r_squared"]}]
 )

@@ -131,6 +131,7 @@ def language(folder: Path, dataset: dict[str, Any], model: dict[str, Any], train
     )
 
 
+@pytest.mark.release
 def test_a_language_model_is_trained_then_finetuned_without_gradients(folder: Path) -> None:
     """The metric is exp of the mean loss, and the finetuning begins with the trained weights."""
     corpus = {"name": "corpus", "parameters": {"files": ["texts.csv:text"], "pairs": 4}}

@@ -9,7 +9,7 @@ import fedgen
 from fedgen import Experiment
 from fedgen.federation import Federation
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 datasets = pytest.importorskip("datasets", reason='pip install ".[hub]" runs this test')
 
 LABELS = [0, -1, 2, 2] * 5

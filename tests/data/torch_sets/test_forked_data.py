@@ -139,18 +139,22 @@ def run_beside_serial(run_in, dataset, runtime, **training):
     return notes_of(result)
 
 
+@pytest.mark.release
 def test_stuck_readers_are_spawned_instead(run_in):
     notes = run_beside_serial(run_in, named(threaded), READERS)
     assert "readers are no longer forked" in notes
     assert "in the training process" not in notes
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("runtime", [WORKERS, READERS], ids=["workers", "readers"])
 def test_forks_are_kept_if_the_data_function_is_slow_everywhere(runtime, run_in):
     assert "fork" not in notes_of(run_in(experiment(named(slow_to_open, seconds=1.8), runtime)))
     assert not BROKEN_FORKS.symptom
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["lazy-readers-custom"])
 @pytest.mark.parametrize("training", [{}, {"compute_loss": cross_entropy_of}], ids=["plain", "custom"])
 @pytest.mark.parametrize("runtime", [WORKERS, READERS], ids=["workers", "readers"])
 @pytest.mark.parametrize("lazily", [False, True], ids=["eager", "lazy"])
@@ -163,6 +167,7 @@ def test_each_process_opens_a_database_once(lazily, runtime, training, run_in, t
     assert str(tmp_path) not in OPEN, "fedgen does not keep it open"
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_readers_need_no_room_in_dev_shm(run_in, monkeypatch):
     def no_room(*arguments, **options):
@@ -172,6 +177,7 @@ def test_readers_need_no_room_in_dev_shm(run_in, monkeypatch):
     assert "loader_workers" not in run_beside_serial(run_in, named(threaded, how=""), READERS)
 
 
+@pytest.mark.ci
 def test_readers_that_cannot_start_in_a_full_dev_shm_name_the_remedy(run_in, monkeypatch):
     def no_room(*arguments):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -180,6 +186,7 @@ def test_readers_that_cannot_start_in_a_full_dev_shm_name_the_remedy(run_in, mon
     assert "--shm-size" in run_beside_serial(run_in, named(threaded, how=""), READERS)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", ["waits", "polls", "spins", "raises", "dies"])
 def test_workers_continue_without_forks(how, run_in, monkeypatch):
     """Spawning would take seconds, and has a test of its own."""
@@ -199,13 +206,14 @@ def threaded_loss(model, batch):
     return cross_entropy_of(model, batch)
 
 
+@pytest.mark.release
 def test_workers_that_deadlock_in_other_code_are_spawned_instead(run_in):
     notes = run_beside_serial(run_in, named(threaded, how=""), WORKERS, compute_loss=f"{__name__}:threaded_loss")
     assert "deadlocked" in notes
     assert "one CPU core" not in notes
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_children_of_the_fork_server_are_watched_too(run_in, monkeypatch):
     query("waits")
     server = fork_server.ForkServer(())
@@ -216,6 +224,7 @@ def test_the_children_of_the_fork_server_are_watched_too(run_in, monkeypatch):
     assert server._process.wait() == 0
 
 
+@pytest.mark.ci
 def test_spread_work_continues_in_this_process(monkeypatch):
     query("waits")
     monkeypatch.setattr(SHARE, "cores", 2)
@@ -231,13 +240,17 @@ def waits_for_own_thread(federation, shared, item):
     return os.getpid()
 
 
+@pytest.mark.ci
 def test_a_fork_that_waits_for_its_own_slow_thread_is_kept():
     with pool_of(1, experiment(named(threaded, how=""), WORKERS)) as (pool, events):
         assert list(pool.map(waits_for_own_thread, [0], None)) == [pool._slots[0].process.pid]
     assert not events
 
 
-@pytest.mark.parametrize("how", ["waits", *(pytest.param(how, marks=pytest.mark.slow) for how in ("polls", "raises"))])
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "how", ["waits", *(pytest.param(how, marks=pytest.mark.release) for how in ("polls", "raises"))]
+)
 def test_the_runs_of_a_study_continue_without_forks(how, run_in, tmp_path):
     chosen = experiment(named(threaded, how=how), SERIAL)
     alone = run_in(chosen)
@@ -253,6 +266,7 @@ def database_of_clients(path=""):
     return {"train": [Samples(held=environment), Samples(held=environment)], "test": Samples(held=environment)}
 
 
+@pytest.mark.release
 def test_the_runs_of_a_study_open_the_database_whose_clients_it_has_counted(tmp_path):
     chosen = fedgen.Experiment(
         data={"dataset": named(database_of_clients, path=str(tmp_path))},

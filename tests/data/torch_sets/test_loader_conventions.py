@@ -42,6 +42,7 @@ def recording_fit(model, loader, context):
     SIZES.extend(sizes)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{"compute_loss": recording_loss}, {"fit": recording_fit}])
 def test_drop_last_gives_the_batch_sizes_of_a_data_loader(training, run_in):
     federation = {"rounds": 1}
@@ -95,6 +96,8 @@ def unchanged(batch):
     return batch
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["OnlyBatches-unchanged"])
 @pytest.mark.parametrize(
     ("kind", "collate"),
     [(Batches, unchanged), (Batches, None), (OnlyBatches, unchanged), (subset_of_batches, unchanged)],
@@ -118,6 +121,7 @@ class Stream(IterableDataset):
         return zip(self.x, self.y, strict=True)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("training", [{}, {"compute_loss": cross_entropy_of}])
 def test_a_chain_of_streams_trains_as_its_samples_do(training, run_in):
     def chained(x, y):
@@ -138,6 +142,8 @@ class Endless(IterableDataset):
             yield self.sample, number % 2
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["sample1"])
 @pytest.mark.parametrize("sample", [torch.zeros(4), {"a": np.zeros(999)}, [0.5] * 99, "a"])
 def test_an_endless_stream_is_refused_at_the_limit(sample, run_in):
     with pytest.raises(SettingError) as raised:
@@ -155,6 +161,7 @@ def test_the_limit_counts_tensors_in_any_container(holding):
         read_stream("stream", [holding(torch.zeros(2**18))] * 9)
 
 
+@pytest.mark.ci
 def test_the_limit_counts_the_streams_of_all_clients_and_can_be_raised():
     wide = [Stream(torch.zeros(len(y), 2**14), y) for _, y in CLIENTS]  # 0.5 to 0.8 MiB
     tables = {"data": {"train": wide, "test": wide[0]}, "model": {"name": "logistic"}}
@@ -181,6 +188,7 @@ def reading_fit(model, loader, context):
     assert loader.dataset[0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("data", "training"),
     [

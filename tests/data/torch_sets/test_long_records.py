@@ -87,7 +87,8 @@ CASES = {
 }
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["causal", "private", "chat_answers"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("case", CASES)
 def test_unpadded_tokens_train_alike_and_are_never_padded_all_at_once(case, models, tmp_path, monkeypatch):
     name, data, tables = CASES[case]

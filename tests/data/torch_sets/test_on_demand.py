@@ -74,6 +74,7 @@ def drawn(federation: Federation, clients: list[int], round: int = 0) -> Tensor:
     return torch.stack([x[:, 0, 0, 1] for x, _ in batches])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("source", ["torch", "numpy", "python", "own", "module"])
 def test_transforms_act_in_every_step_and_are_seeded_by_client_and_round(source: str, tiny: Tiny) -> None:
     before = torch.get_rng_state(), random.getstate()
@@ -87,6 +88,7 @@ def test_transforms_act_in_every_step_and_are_seeded_by_client_and_round(source:
     assert random.getstate() == before[1]
 
 
+@pytest.mark.ci
 def test_transforms_act_in_the_data_set_of_a_training_function(tiny: Tiny) -> None:
     federation = Federation(experiment_of(tiny, "numpy"))
     block = federation.block(torch.tensor([0]), federation.method.initial_state(0)["model"], {}, 0)
@@ -117,6 +119,7 @@ def test_the_second_reading_draws_once_as_stored_runs_did(tiny: Tiny) -> None:
     assert torch.equal(dataset.x[:, 0, 0, 1], torch.rand(40, generator=torch.Generator().manual_seed(0)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kept_bytes", [0, scan.KEPT_BYTES])
 def test_a_large_data_set_gives_the_same_run(
     kept_bytes: int, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
@@ -143,6 +146,7 @@ def test_limits_of_on_demand_data_get_a_note(source: str, tables: dict[str, Any]
     assert words in " ".join(notes(Federation(experiment_of(tiny, source, **tables))))
 
 
+@pytest.mark.ci
 def test_embeddings_of_random_samples_are_those_of_stored_runs(tiny: Tiny, tmp_path: Path) -> None:
     def encoded(**reading: int) -> Any:
         inner = {"name": f"{__name__}:Noisy", **reading}
@@ -170,6 +174,7 @@ def test_embeddings_of_random_samples_have_their_classes_joined_by_name(tiny: Ti
     assert encoded.test_y.unique().tolist() == [1, 2]
 
 
+@pytest.mark.ci
 def test_data_that_are_read_on_demand_cannot_be_shipped(tiny: Tiny) -> None:
     experiment = experiment_of(tiny, "torch", runtime={"backend": "ray", "data": "ship"})
     with pytest.raises(SettingError, match="read on demand"):

@@ -81,6 +81,8 @@ def without_unlabelled(outputs, y):
     return functional.cross_entropy(outputs, y, ignore_index=-1, reduction="none")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["labels0-4-None-None"])
 @pytest.mark.parametrize(
     ("labels", "outputs", "loss", "ignored"),
     [
@@ -109,6 +111,7 @@ def test_classes_act_as_in_torch(labels, outputs, loss, ignored, tmp_path):
     assert result.predict(X[60:]).labels.tolist() == [*map(str, predicted.tolist())]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("labels", "outputs", "loss", "plain"),
     [
@@ -128,6 +131,8 @@ def test_the_loss_gets_labels_that_are_no_outputs(labels, outputs, loss, plain, 
     assert result.predict(X[60:]).labels.tolist() == [*map(str, predicted.tolist())]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["y2-loss2-metrics2"])
 @pytest.mark.parametrize(
     ("y", "loss", "metrics"),
     [
@@ -147,6 +152,7 @@ def test_a_regression_on_integers_learns_their_values(y, loss, metrics, tmp_path
     np.testing.assert_allclose(result.predict(X).values.ravel(), expected(X).detach().ravel(), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.ci
 def test_tokens_may_have_another_ignore_index(tmp_path):
     torch.manual_seed(0)
     x, net, loss = torch.randint(5, (90, 3)), nn.Embedding(5, 5), nn.CrossEntropyLoss(ignore_index=-1)
@@ -156,6 +162,7 @@ def test_tokens_may_have_another_ignore_index(tmp_path):
     assert_trained_as(result, fedavg(net, lambda outputs, y: loss(outputs.mT, y), y, x))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("labels", "outputs", "loss"),
     [((1, 2, 3), 3, "cross_entropy"), ((1, 2, 3), 3, per_sample), ((-1, 1), 2, per_sample)],
@@ -180,12 +187,14 @@ def test_built_in_models_and_stored_runs_keep_their_numbering(net, reading):
     assert (dataset.classes, dataset.y.unique().tolist()) == (("0", "1", "3"), [0, 1, 2])
 
 
+@pytest.mark.ci
 def test_a_file_is_renumbered_and_the_summary_says_how(tmp_path):
     np.savez(tmp_path / "data.npz", x_train=X.numpy(), y_train=labelled(1, 2, 4).numpy())
     data = {"dataset": {"name": "features", "path": str(tmp_path / "data.npz")}}
     assert "from 0: 1, 2, 4" in summarise_data(Federation(Experiment(data=data | {"clients": 2}, model=linear(5))))[2]
 
 
+@pytest.mark.ci
 def test_runs_that_share_data_get_the_labels_of_their_own_model():
     with reusing_data():
         loaded = [load_dataset(experiment(labelled(1, 2, 3), linear(outputs))) for outputs in (3, 4, 4)]
@@ -208,6 +217,7 @@ def test_partitions_divide_the_labels_that_occur(labels, outputs, model):
     assert ([*map(len, held)], held[0] | held[1]) == ([2, 2], {*labels})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("labels", "flipped", "outputs", "loss"),
     [
@@ -240,6 +250,7 @@ class Scaling(nn.Module):
         return self.head((x if self.only_bytes and x.is_floating_point() else x / 255).flatten(1))
 
 
+@pytest.mark.ci
 def test_bytes_arrive_unchanged(tmp_path):
     y, net = labelled(0, 1), Scaling()
     result = fedgen.run(experiment(y, net, BYTES), tmp_path / "run")
@@ -312,6 +323,7 @@ def test_different_class_lists_are_joined_by_name(train, test):
         assert [dataset.classes[label][0] for label in y] == [chr(int(value)) for value in x]
 
 
+@pytest.mark.ci
 def test_class_lists_that_cannot_be_joined_are_refused():
     with pytest.raises(SettingError, match="other names"):
         joined([Folder("cat", "dog"), Folder("Katze", "Hund")])
@@ -348,6 +360,7 @@ def test_similar_class_names_get_a_note():
     assert "two spellings" in joined([first, Folder("glioma", "no tumor")]).remarks[-1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("labels", "outputs", "model"),
     [
@@ -366,7 +379,7 @@ def test_a_training_loop_gets_the_labels_unchanged(labels, outputs, model, tmp_p
     assert result.state == "completed", result.message
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("privacy", "classes"), [({}, ["1", "2", "7"]), ({"epsilon": 8.0}, ["1", "2", None])])
 def test_the_card_names_the_public_classes(privacy, classes, tmp_path):
     y = labelled(1, 2).index_fill(0, torch.tensor([0, 30]), 7)
@@ -376,7 +389,7 @@ def test_the_card_names_the_public_classes(privacy, classes, tmp_path):
     assert f"1, 2, {classes[2] or '(kept back)'}" in (tmp_path / "export" / "README.md").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_takes_bytes_and_names_further_outputs(tmp_path):
     net = Scaling()
     net.head = nn.Linear(192, 4)
@@ -385,6 +398,7 @@ def test_an_export_takes_bytes_and_names_further_outputs(tmp_path):
     assert [each["prediction"] for each in exported.predict(BYTES)] == result.predict(BYTES).labels.tolist()
 
 
+@pytest.mark.ci
 def test_ggeur_takes_gaps_but_no_ignored_labels(tmp_path):
     training = {"wrappers": [{"name": "ggeur", "start": "none"}]}
     assert fedgen.run(experiment(labelled(1, 3), linear(4), training=training), tmp_path / "gaps").state == "completed"
@@ -392,6 +406,7 @@ def test_ggeur_takes_gaps_but_no_ignored_labels(tmp_path):
         fedgen.run(experiment(labelled(0, 1, -100), linear(2), training=training), tmp_path / "ignored")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("weights", [None, [1.0] * 5])
 def test_the_built_in_loss_may_weigh_outputs_beyond_the_classes(weights, tmp_path):
     y, net, model = labelled(1, 2), linear(5), {"label_smoothing": 0.1, "class_weights": weights}
@@ -399,7 +414,6 @@ def test_the_built_in_loss_may_weigh_outputs_beyond_the_classes(weights, tmp_pat
     assert_trained_as(result, fedavg(net, nn.CrossEntropyLoss(label_smoothing=0.1), y))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("engine", ["stacked", "sequential"])
 def test_balanced_weights_are_zero_for_outputs_beyond_the_classes(engine, tmp_path):
     y, net = labelled(0, 1), linear(5)
@@ -412,6 +426,7 @@ def test_balanced_weights_are_zero_for_outputs_beyond_the_classes(engine, tmp_pa
     assert sha256("balanced", "balanced") == sha256("listed", [*weights, 0, 0, 0])
 
 
+@pytest.mark.ci
 def test_a_run_of_reading_4_resumes_as_it_began(tmp_path):
     def of_reading(rounds, **reading):
         splits = {"train": TensorDataset(BYTES, labelled(1, 2)), "val": TensorDataset(BYTES[:9], labelled(1, 2)[:9])}

@@ -84,6 +84,7 @@ def test_without_a_test_set_val_is_the_test_set(reading, test, validation, sampl
     assert noted in summarise_data(federation)[1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("sample", [tuple, list, lambda pair: {"x": pair[0], "label": pair[1]}])
 def test_clients_may_be_lists_of_samples(sample):
     first, second, third = ([*map(sample, part(mark))] for mark in (1, 2, 3))
@@ -224,6 +225,8 @@ def sites_of(home, **keys):
 HEADER = "patient_id,age,seen,outcome"
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("odd", ["basel", "chur"])
 @pytest.mark.parametrize(
     ("written", "keys"),
@@ -244,12 +247,14 @@ def test_files_of_sites_may_differ_in_their_form(written, keys, odd, tmp_path):
     torch.testing.assert_close((saved.x, saved.y, saved.test_x), (tidy.x, tidy.y, tidy.test_x))
 
 
+@pytest.mark.ci
 def test_identifiers_may_restart_at_every_site(tmp_path):
     for name in ("basel", "bern", "chur"):
         site_table(tmp_path, name, HEADER)
     assert [sites_of(tmp_path, reading=reading).input_shape for reading in (5, 4)] == [(2,), (3,)]
 
 
+@pytest.mark.ci
 def test_files_that_repeat_each_other_get_a_note(tmp_path):
     for name in ("basel", "bern", "chur"):
         site_table(tmp_path, name, HEADER)
@@ -286,6 +291,7 @@ def cached(size=10):
     return [part(1, size), part(2), part(3)]
 
 
+@pytest.mark.ci
 def test_a_data_function_may_be_cached():
     for function in (cached, f"{__name__}:cached", {"name": cached, "size": 20}, cache(lambda: cached())):
         assert of_clients(federation_of(None, function)) == {"0": [1], "1": [2], "2": [3]}

@@ -88,7 +88,7 @@ def regressor():
     return nn.Linear(4, 1)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_padding_does_not_reach_a_loss_that_divides_by_its_targets(tiny, run_in):
     first, second = (TensorDataset(torch.rand(count, 4), 1 + torch.rand(count, 1)) for count in (5, 9))
     experiment = tiny(
@@ -115,7 +115,7 @@ TEXTS = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokeni
 TEXTS |= {"parameters": {"pairs": 0, "files": ["texts.csv:text"]}}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("dataset", [f"{__name__}:noisy", TEXTS], ids=["transforms", "labels"])
 def test_a_stored_run_on_encoded_data_keeps_its_samples(tiny, run_in, tmp_path, monkeypatch, dataset):
     (tmp_path / "texts.csv").write_text("text,category\n" + "".join(f"{n},{n % 3 + 8}\n" for n in range(30)))

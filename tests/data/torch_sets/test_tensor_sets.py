@@ -116,6 +116,8 @@ def nested_images(draw, kind, depth=3):
     return Subset(parent, draw(st.sampled_from([list, np.array, torch.tensor]))(rows)), values[rows]
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("small_bytes", [0, imported.SMALL_BYTES], ids=["large", "small"])
 @pytest.mark.parametrize("kind", [TensorDataset, OneByOne])
 @settings(max_examples=25)

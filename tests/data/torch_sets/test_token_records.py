@@ -16,7 +16,7 @@ pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 import datasets
 import transformers as hf
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 END = 1
 """The end-of-text token."""
@@ -121,6 +121,7 @@ TEXT_TASKS = {
 }
 
 
+@pytest.mark.release(unless=["classes", "scores of 0 and 1"])
 @pytest.mark.parametrize("task", TEXT_TASKS)
 def test_a_classifier_of_pairs_takes_the_step_of_transformers(task, models, tmp_path):
     label, outputs, metric = TEXT_TASKS[task]
@@ -130,6 +131,7 @@ def test_a_classifier_of_pairs_takes_the_step_of_transformers(task, models, tmp_
     assert metric in result.metrics
 
 
+@pytest.mark.release(unless=["several labels"])
 @pytest.mark.parametrize("task", TEXT_TASKS)
 def test_the_export_of_a_classifier_has_the_loss_of_its_run(task, models, tmp_path):
     label, outputs, _ = TEXT_TASKS[task]
@@ -310,6 +312,7 @@ def test_a_backdoor_adds_its_words_to_records(models):
     assert (x[:, 0] == word_tokenizer().convert_tokens_to_ids("w11")).any(1).all()
 
 
+@pytest.mark.release
 def test_a_resume_and_a_rerun_keep_the_mean_over_tokens(models, tmp_path):
     experiment = one_step(plain_texts(), str(models / "gpt"), federation={"rounds": 2})
     whole = run(experiment, tmp_path / "whole")

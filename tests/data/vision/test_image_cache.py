@@ -80,6 +80,7 @@ def test_a_second_run_makes_no_pass_over_the_images(
     assert torch.equal(load_dataset(experiment).x[:], x)
 
 
+@pytest.mark.ci
 def test_changed_images_and_damaged_entries_are_read_again(experiment: Experiment, tmp_path: Path) -> None:
     first = measured(experiment)
     entries = [*(tmp_path / "cache" / "decoded").iterdir()]
@@ -107,6 +108,7 @@ def test_the_cache_is_bounded_and_optional(
     assert measured(experiment) == first
 
 
+@pytest.mark.ci
 def test_a_worker_takes_the_coordinators_scan_and_checks_what_it_reads(
     experiment: Experiment, opened: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +133,7 @@ def test_a_worker_takes_the_coordinators_scan_and_checks_what_it_reads(
         worker.federation.data.x[:]
 
 
+@pytest.mark.ci
 def test_the_report_does_not_need_all_samples_at_once(
     experiment: Experiment, run_in: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

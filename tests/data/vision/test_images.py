@@ -56,6 +56,7 @@ def test_sixteen_bits_keep_their_digits(tmp_path: Path) -> None:
     torch.testing.assert_close(load(tmp_path, "images").x[0, 0], torch.from_numpy(pixels / np.float32(65535)))
 
 
+@pytest.mark.ci
 def test_a_colour_profile_is_applied(tmp_path: Path) -> None:
     """A screen whose red is sRGB's blue, and the other way round; a damaged profile is left out, as viewers do."""
     srgb = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()

@@ -105,9 +105,10 @@ def experiment_of(tiny: Tiny, folder: Path, **tables: dict[str, Any]) -> Experim
     return tiny(data=data, training=training, **tables)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["skew, gossip"])
 @pytest.mark.parametrize(
-    "case", [pytest.param(each, marks=pytest.mark.slow) if each == "gan" else each for each in CASES]
+    "case", [pytest.param(each, marks=pytest.mark.release) if each == "gan" else each for each in CASES]
 )
 def test_a_run_is_the_same_however_its_images_are_stored(
     case: str, folder: Path, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
@@ -127,6 +128,7 @@ def test_a_run_is_the_same_however_its_images_are_stored(
         assert "also occur in the training set" in (result.folder / "events.jsonl").read_text() or "skew" in case
 
 
+@pytest.mark.ci
 def test_evaluation_decodes_a_few_samples_at_a_time(
     folder: Path, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,7 +139,8 @@ def test_evaluation_decodes_a_few_samples_at_a_time(
     assert run_in(experiment, "files").metrics == pytest.approx(expected.metrics)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["pretended-bytes"])
 @pytest.mark.parametrize("form", ["bytes", "files"])
 def test_stored_images_train_on_the_gpu(
     form: str, folder: Path, on_both: Callable[..., Any], monkeypatch: pytest.MonkeyPatch

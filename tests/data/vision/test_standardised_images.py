@@ -63,6 +63,7 @@ def test_images_are_never_standardised_twice() -> None:
         check_normalised_once(pretrained, replace(dataset, x=255 * dataset.x))
 
 
+@pytest.mark.ci
 def test_a_run_from_before_the_setting_keeps_its_per_pixel_scaling(
     tiny: Tiny, run_in: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
 ) -> None:

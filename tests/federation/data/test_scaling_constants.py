@@ -86,7 +86,7 @@ def test_a_poor_fit_names_the_range(high, is_named, tmp_path):
     assert ("declared range of 'price'" in warnings) == is_named
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_private_and_plain_runs_of_a_study_scale_alike(tmp_path):
     for name, releases, unit in (("mixed", ["none", "central"], 1e7 / 12**0.5), ("plain", ["none"], PRICE.std())):
         fedgen.sweep(
@@ -130,6 +130,7 @@ def test_outliers_do_not_set_the_unit(signal, share):
 RAIN = {"humidity": AREA, "wind": AGE, "rain": (4 * (AREA - 135).clip(0) + DRAW.uniform(0, 0.02, 500)).round(3)}
 
 
+@pytest.mark.ci
 def test_hubers_loss_learns_targets_that_are_mostly_near_zero(tmp_path):
     experiment = table(tmp_path, RAIN, model={"loss": "huber", "hidden": [128]}, rounds=50)
     assert fedgen.run(experiment, tmp_path / "run").metrics["r_squared"] > 0.9
@@ -150,7 +151,7 @@ def compute_loss(model, batch):
     return (model(batch[0]).flatten() - batch[1].flatten()).square().mean()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"evaluate": evaluate}, {"compute_loss": compute_loss}])
 def test_a_narrow_column_is_shifted_alone(training, tmp_path):
     experiment = table(tmp_path, PLACES, training=training if "compute_loss" not in training else {})
@@ -183,7 +184,8 @@ def test_a_narrow_column_is_shifted_alone(training, tmp_path):
     assert [each["prediction"] for each in alone.predict(rows)] == pytest.approx(predicted, rel=1e-4)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("reading", [0, 1])
 @pytest.mark.parametrize("data", [{}, {"standardise": True}], ids=["default", "written"])
 def test_the_weights_of_a_narrow_column_keep_their_function(reading, data, tmp_path):
@@ -198,7 +200,7 @@ def test_the_weights_of_a_narrow_column_keep_their_function(reading, data, tmp_p
 # Stored runs
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", ["range", "crowd", "narrow"])
 def test_a_stored_run_keeps_its_constants(case, tmp_path):
     experiment = {

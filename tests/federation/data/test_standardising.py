@@ -40,11 +40,13 @@ def run(experiment, folder):
     return fedgen.run(experiment, folder, progress=False)
 
 
+@pytest.mark.ci
 def test_a_table_is_standardised_for_a_builtin_model(houses, tmp_path):
     assert run(experiment_of(houses[0]), tmp_path / "default").metrics["accuracy"] > 0.93
     assert run(experiment_of(houses[0], data={"standardise": False}), tmp_path / "raw").metrics["accuracy"] < 0.7
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["auto", "reference"])
 def test_a_regression_trains_on_standardised_targets_and_answers_in_their_units(houses, engine, tmp_path):
     path, rows = houses
@@ -59,6 +61,7 @@ def test_a_regression_trains_on_standardised_targets_and_answers_in_their_units(
         np.testing.assert_allclose(np.ravel(values), rows[:, 3], atol=0.1 * rows[:, 3].std())
 
 
+@pytest.mark.ci
 def test_training_takes_the_steps_that_it_takes_on_targets_standardised_by_hand(houses, tmp_path):
     path, rows = houses
     short = {
@@ -90,6 +93,8 @@ def test_custom_models_and_private_runs_get_the_numbers_as_they_are(houses, tabl
     assert (dataset.scaling, dataset.target_scaling) == (None, None)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("label", ["dear", "price"])
 @pytest.mark.parametrize("start", ["run", "export"])
 def test_a_run_takes_the_statistics_of_its_start(houses, label, start, tmp_path):
@@ -105,6 +110,7 @@ def test_a_run_takes_the_statistics_of_its_start(houses, label, start, tmp_path)
     assert metrics["accuracy" if label == "dear" else "r_squared"] > 0.9
 
 
+@pytest.mark.ci
 def test_spsa_trains_on_standardised_targets_if_it_measures_its_rate(houses, tmp_path):
     experiment = experiment_of(houses[0], "price", training={"method": "spsa"}, federation={"rounds": 60})
     result = run(experiment, tmp_path / "run")
@@ -119,6 +125,7 @@ def test_a_private_run_is_not_advised_to_fit_statistics(houses):
     assert "standardise_targets" not in note
 
 
+@pytest.mark.ci
 def test_a_new_head_gets_the_statistics_of_its_own_targets(houses, tmp_path):
     first = run(experiment_of(houses[0], model={"name": "mlp"}, federation={"rounds": 1}), tmp_path / "classifier")
     model = {**REGRESSION, "name": "mlp", "weights": str(first.folder)}
@@ -127,6 +134,7 @@ def test_a_new_head_gets_the_statistics_of_its_own_targets(houses, tmp_path):
     assert fedgen.resume(later.folder, rounds=16, progress=False).metrics["r_squared"] > 0.9
 
 
+@pytest.mark.ci
 def test_the_samples_of_an_earlier_regression_are_compared(houses, tmp_path):
     first = run(experiment_of(houses[0], "price", federation={"rounds": 1}), tmp_path / "run")
     rows = houses[1][houses[1][:, 0] > 110]
@@ -135,6 +143,7 @@ def test_the_samples_of_an_earlier_regression_are_compared(houses, tmp_path):
     assert "its run trained on" in " ".join(run(later, tmp_path / "later").warnings)
 
 
+@pytest.mark.ci
 def test_foreign_weights_get_the_numbers_as_they_are(houses, tmp_path):
     first = run(experiment_of(houses[0], federation={"rounds": 1}), tmp_path / "run")
     save_file(first.model().state_dict(), tmp_path / "foreign.safetensors")
@@ -152,6 +161,7 @@ def test_embeddings_are_standardised_only_for_ggeur(tmp_path):
     assert Federation(plain.replace(training={"wrappers": ["ggeur"]})).dataset.is_standardised
 
 
+@pytest.mark.ci
 def test_a_study_shows_where_the_default_differs(houses, tmp_path):
     experiment = experiment_of(houses[0], federation={"rounds": 1})
     grid = {"privacy.release": ["none", "central"]}

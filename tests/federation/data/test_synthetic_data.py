@@ -39,6 +39,7 @@ def block_of(federation, clients, round):
     return federation.block(torch.tensor(clients), federation.method.initial_state(0)["model"], {}, round)
 
 
+@pytest.mark.release
 def test_synthetic_samples_have_the_classes_that_a_client_lacks(mixed, tiny):
     federation = Federation(mixed(share=0.4))
     real, block = block_of(Federation(tiny(data=TWO_CLASSES)), [0, 3], 0), block_of(federation, [0, 3], 0)
@@ -53,6 +54,7 @@ def test_synthetic_samples_have_the_classes_that_a_client_lacks(mixed, tiny):
     assert torch.equal(block_of(federation, [0, 3], -1).x, real.x)
 
 
+@pytest.mark.release
 def test_synthetic_data_beat_fedavg_under_label_skew(mixed, tiny, run_in):
     tables = {"training": {"steps": 40, "optimizer": {"lr": 0.5}}, "federation": {"cohort": 1, "rounds": 3}}
     plain, helped = run_in(tiny(data=TWO_CLASSES, **tables), "plain"), run_in(mixed(**tables))
@@ -61,7 +63,7 @@ def test_synthetic_data_beat_fedavg_under_label_skew(mixed, tiny, run_in):
     assert more == [5 * Federation(mixed()).synthetic.size_bytes, 0, 0]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_gives_the_samples_of_its_run_and_its_size(mixed, gan, tmp_path):
     fedgen.export(gan, tmp_path / "export")
     of_run, of_export = (Federation(mixed(folder)).synthetic for folder in (gan, tmp_path / "export"))
@@ -69,6 +71,7 @@ def test_an_export_gives_the_samples_of_its_run_and_its_size(mixed, gan, tmp_pat
     assert of_run.size_bytes == pytest.approx((tmp_path / "export/generator.safetensors").stat().st_size, rel=0.1)
 
 
+@pytest.mark.release
 def test_classes_are_matched_by_name_and_samples_are_scaled(mixed, tmp_path):
     x = np.random.default_rng(0).random((60, 1, 8, 8), np.float32)
     np.savez(tmp_path / "own.npz", x_train=x, y_train=np.array(["7", "cat", "2"] * 20))
@@ -81,6 +84,7 @@ def test_classes_are_matched_by_name_and_samples_are_scaled(mixed, tmp_path):
     assert torch.cdist(plain.synthetic.x.view(2, 100, -1).mean(1), means).argmin(1).tolist() == [2, 7]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("shape", "labels", "reason"), [((1, 9, 9), ["1", "2"], "shape"), ((1, 8, 8), ["cat", "dog"], "'cat', 'dog'")]
 )
@@ -93,6 +97,7 @@ def test_a_generator_of_other_data_is_refused(shape, labels, reason, mixed, run_
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.ci
 def test_a_missing_generator_and_an_epsilon_are_refused(mixed, run_in, tmp_path):
     with pytest.raises(SettingError, match=r"data.synthetic.generator.*nowhere"):
         run_in(mixed(tmp_path / "nowhere"))
@@ -100,6 +105,7 @@ def test_a_missing_generator_and_an_epsilon_are_refused(mixed, run_in, tmp_path)
         run_in(mixed(privacy={"epsilon": 3.0}))
 
 
+@pytest.mark.release
 def test_a_run_resumes_only_with_its_generator(mixed, gan, run_in, tmp_path):
     own = shutil.copytree(gan, tmp_path / "gan")
     short = run_in(mixed(own), "short")
@@ -120,6 +126,7 @@ CASES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES)
 def test_a_cluster_gives_the_serial_hash(case, mixed, run_in, monkeypatch):
     simulate(monkeypatch, nodes=2)
@@ -130,6 +137,7 @@ def test_a_cluster_gives_the_serial_hash(case, mixed, run_in, monkeypatch):
     assert run_in(experiment.replace(data={"synthetic": {"share": 0.9}}), "more").sha256 != serial.sha256
 
 
+@pytest.mark.ci
 def test_a_worker_needs_no_generator(mixed, gan, tmp_path):
     own = shutil.copytree(gan, tmp_path / "gan")
     federation = Federation(mixed(own))
@@ -140,8 +148,8 @@ def test_a_worker_needs_no_generator(mixed, gan, tmp_path):
     assert torch.equal(block_of(worker.federation, [1], 0).x, block_of(federation, [1], 0).x)
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_ray_workers_get_the_samples_from_the_coordinator(mixed, gan, run_in, tmp_path):
     own = shutil.copytree(gan, tmp_path / "gan")
     serial = run_in(mixed(own), "serial")

@@ -61,6 +61,7 @@ def test_a_bound_that_is_too_low_is_noted(tables: dict[str, Any], told: str, tin
     assert bool(told) == bool(found)
 
 
+@pytest.mark.ci
 def test_the_low_f_note_appears_before_a_run(tiny: Callable[..., Experiment]) -> None:
     attacked = {
         "federation": ALL,
@@ -152,6 +153,7 @@ def test_a_rule_that_is_a_mean_warns_without_attackers(aggregation, warns, tiny)
     assert bool(insufficient_f_note(Federation(tiny(aggregation=aggregation)))) == warns
 
 
+@pytest.mark.ci
 def test_the_rule_auto_warns_if_it_replaces_an_explicit_zero(tiny):
     def note_for(**bound):
         return derived_f_note(Federation(tiny(federation={"cohort": 12}, aggregation={"rule": "auto", **bound})))
@@ -160,6 +162,7 @@ def test_the_rule_auto_warns_if_it_replaces_an_explicit_zero(tiny):
     assert note_for() == note_for(f=1) == ""
 
 
+@pytest.mark.ci
 def test_the_advised_f_fits_the_smallest_inbox_of_a_fixed_graph(tiny: Callable[..., Experiment]) -> None:
     ring_with_chord = [[peer, (peer + 1) % 12] for peer in range(12)] + [[3, 9]]
     experiment = tiny(

@@ -29,6 +29,7 @@ def experiment(**training: Any) -> Experiment:
 GAN_ADAM = {"name": "adam", "lr": 0.001, "beta1": 0.5, "beta2": 0.9}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("given", "optimizer", "others"),
     [
@@ -74,9 +75,10 @@ def test_other_methods_keep_their_defaults() -> None:
     assert kept.training.optimizer.params["lr"] == 0.3
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize(("method", "rounds"), [("fedsyn", 12), pytest.param("servergen", 30, marks=pytest.mark.slow)])
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("method", "rounds"), [("fedsyn", 12), pytest.param("servergen", 30, marks=pytest.mark.release)]
+)
 def test_a_generator_learns_with_nothing_set_but_its_method(method: str, rounds: int, tmp_path: Path) -> None:
     settings = experiment(method=method).replace(federation={"rounds": rounds, "evaluate_every": rounds})
     accuracy = run(settings, tmp_path / "run").metrics["tstr_knn_accuracy"]

@@ -28,7 +28,8 @@ def moved(before, after):
     return {name.rpartition(".")[0] for name in before if "running" in name and not before[name].equal(after[name])}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["head-0"])
 @pytest.mark.parametrize(
     ("trained", "layers"),
     [
@@ -44,6 +45,7 @@ def test_only_trained_layers_update_their_statistics(trained, layers, weights, t
     assert len(moved(load_file(weights), load_file(result.folder / "model.safetensors"))) == layers
 
 
+@pytest.mark.ci
 def test_training_normalises_with_the_frozen_statistics(weights, tiny):
     model = {"name": "resnet", "depth": 8, "weights": str(weights), "trained": "head"}
     module = Federation(tiny(model=model)).learner.model.fresh()
@@ -64,7 +66,7 @@ def test_a_norm_without_parameters_follows_the_layer_before_it(tiny):
     assert layout.statistics == {"2.running_mean", "2.running_var"}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_from_before_the_setting_resumes_with_moving_statistics(weights, tiny, run_in, monkeypatch):
     model = {"name": "resnet", "depth": 8, "weights": str(weights), "trained": "head"}
     whole = run_in(tiny(model={**model, "frozen_statistics": False}, federation={"rounds": 3}), "whole")
@@ -111,6 +113,7 @@ def without_dropout():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Identity(), nn.Linear(8, 10))
 
 
+@pytest.mark.ci
 def test_the_chosen_engine_applies_no_dropout_in_evaluation_mode(tiny, run_in):
     runs = [run_in(tiny(model={"name": each}), each.__name__) for each in (dropout_in_evaluation_mode, without_dropout)]
     torch.testing.assert_close(*(load_file(each.folder / "model.safetensors") for each in runs))
@@ -126,6 +129,7 @@ class Detaches(nn.Sequential):
         return self[1](features)
 
 
+@pytest.mark.ci
 def test_a_note_says_that_weight_decay_shrinks_layers_without_gradients(tiny):
     def notes_for(model, optimizer):
         return " ".join(notes(Federation(tiny(model={"name": model}, training={"optimizer": optimizer}))))

@@ -50,6 +50,7 @@ def experiment(tmp_path: Path, user_module: Callable[[str, str], Path]) -> Make:
     return make
 
 
+@pytest.mark.ci
 def test_a_non_causal_module_is_refused_only_for_a_new_run_on_next_tokens(experiment: Make) -> None:
     with pytest.raises(SettingError, match="not causal"):
         check_federation(experiment(both_ways=True), begins=True)
@@ -58,6 +59,7 @@ def test_a_non_causal_module_is_refused_only_for_a_new_run_on_next_tokens(experi
     check_federation(experiment(np.arange(120).reshape(20, 6) % 8, both_ways=True), begins=True)
 
 
+@pytest.mark.ci
 def test_an_infinite_logit_does_not_hide_that_a_module_reads_ahead(experiment: Make) -> None:
     def check(both_ways: bool) -> None:
         federation = Federation(experiment(name="own_reader:Masking", both_ways=both_ways))
@@ -68,6 +70,7 @@ def test_an_infinite_logit_does_not_hide_that_a_module_reads_ahead(experiment: M
         check(both_ways=True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("subset", ["lora", "biases"])
 def test_a_tied_head_stays_frozen(subset: str, experiment: Make) -> None:
     for legacy in (False, True):

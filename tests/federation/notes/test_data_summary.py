@@ -123,6 +123,7 @@ def test_a_test_folder_is_the_last_domain(tmp_path, test, name):
     assert fedgen.load_data(build(images | {"reading": 3})).domains == ("", "art", "photo")
 
 
+@pytest.mark.ci
 def test_the_display_the_check_and_the_report_show_it(table, tmp_path, capsys):
     lines = summary_of(table)
     fedgen.run(build(table), tmp_path / "run", progress=True)
@@ -138,7 +139,7 @@ def test_the_display_the_check_and_the_report_show_it(table, tmp_path, capsys):
     assert "data" in tomllib.loads(checked)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("progress", [True, False])
 def test_a_study_shows_it_once_with_its_progress(table, tmp_path, capsys, progress):
     experiment = build(table, {"clients": 3, "partition": "dirichlet"}, tracking={"report": False})
@@ -147,7 +148,7 @@ def test_a_study_shows_it_once_with_its_progress(table, tmp_path, capsys, progre
     assert (shown.count("3 clients with 40 training samples"), shown.count(CLASSES)) == (progress, progress)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_names_its_attackers_although_its_first_run_has_none(table, tmp_path, capsys):
     experiment = build(table, byzantine={"attack": "sign_flip"}, tracking={"report": False})
     cases = [{"byzantine.clients": 0}, {"byzantine.clients": ["quarry"]}]

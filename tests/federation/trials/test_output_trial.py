@@ -97,6 +97,8 @@ def experiment(tiny):
     return make
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["column-model5-probabilities"])
 @pytest.mark.parametrize(
     ("which", "model", "kind"),
     [
@@ -123,6 +125,7 @@ def test_a_classifier_learns_and_predicts_as_it_was_scored(which, model, kind, e
     assert result.message == ""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["vmap", "sequential", "reference"])
 def test_a_softmax_changes_nothing_in_training(engine, experiment, run_in):
     plain, squashed = (
@@ -132,6 +135,7 @@ def test_a_softmax_changes_nothing_in_training(engine, experiment, run_in):
     assert squashed.metrics == pytest.approx(plain.metrics, rel=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("which", "model"),
     [
@@ -148,6 +152,7 @@ def one_logit():
     return nn.Sequential(nn.Linear(3, 1))
 
 
+@pytest.mark.ci
 def test_the_stacked_engine_trains_one_logit(experiment, run_in):
     stacked, reference = (
         run_in(experiment("float", "one_logit", {"engine": engine}), engine) for engine in ("stacked", "reference")
@@ -155,12 +160,14 @@ def test_the_stacked_engine_trains_one_logit(experiment, run_in):
     assert stacked.metrics == pytest.approx(reference.metrics, rel=1e-4)
 
 
+@pytest.mark.ci
 def test_a_loss_of_torch_gets_the_raw_outputs(experiment):
     federation = Federation(experiment("three", outputs=3, end="softmax", loss="torch.nn:CrossEntropyLoss"))
     outputs, y = X.softmax(1), X.argmax(1)
     assert federation.learner.model.loss(outputs, y).mean() == pytest.approx(functional.cross_entropy(outputs, y))
 
 
+@pytest.mark.ci
 def test_logits_and_their_log_softmax_keep_their_loss(experiment):
     for end in ("", "log_softmax"):
         federation = Federation(experiment("three", outputs=3, end=end))
@@ -168,6 +175,7 @@ def test_logits_and_their_log_softmax_keep_their_loss(experiment):
         assert any("output_kind" in note for note in notes(federation)) == bool(end)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("which", "end", "loss"),
     [("rows", "sigmoid", "binary_cross_entropy"), ("float rows", "", "binary_cross_entropy"),
@@ -187,6 +195,7 @@ def test_floats_stay_a_regression_if_loss_and_metrics_take_one(loss, experiment)
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("which", "model"),
     [
@@ -209,6 +218,8 @@ def test_masks_are_segmented(which, model, experiment, run_in):
     assert result.message == ""
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["bool masks-model2"])
 @pytest.mark.parametrize(
     ("which", "model"),
     [
@@ -246,6 +257,7 @@ def test_outputs_that_cannot_be_interpreted_are_refused(which, model, facts, exp
     assert not missing(str(caught.value), *facts)
 
 
+@pytest.mark.ci
 def test_a_run_from_before_the_trial_keeps_its_second_softmax(experiment, run_in):
     old = experiment("three", outputs=3, end="softmax", output_kind="logits")
     short = run_in(old.replace(model={"output_kind": "legacy"}), "short")

@@ -102,7 +102,7 @@ def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:
         torch.testing.assert_close(fast.optimizer_state[name], value, rtol=1e-3, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @needs_kernels
 @given(networks(), COUNTS, OPTIMIZERS, ADJUSTMENTS, st.integers(1, 17), st.booleans(), st.booleans())
 @settings(max_examples=20)

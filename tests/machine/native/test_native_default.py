@@ -66,7 +66,7 @@ KINDS = ("method.", "optimizer.", "wrapper.", "attack.")
 TRAINED = [name for name in FEATURES if name.startswith(KINDS) and "flower" not in name]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", TRAINED)
 def test_every_component_gives_the_result_of_stacked(name, tmp_path):
@@ -115,6 +115,7 @@ def test_without_the_library_auto_chooses_stacked_and_a_request_is_refused(tiny,
         run(tiny(training={"engine": "native"}), tmp_path / "run")
 
 
+@pytest.mark.ci
 def test_a_stored_run_continues_without_the_library(tiny, remove_library, tmp_path):
     whole = run(tiny(federation={"rounds": 4}), tmp_path / "whole")
     with pytest.raises(RunStopped):
@@ -128,6 +129,7 @@ def test_a_stored_run_continues_without_the_library(tiny, remove_library, tmp_pa
     torch.testing.assert_close(result.model().state_dict(), whole.model().state_dict())
 
 
+@pytest.mark.ci
 def test_sites_without_the_library_use_stacked(joined, remove_library, tmp_path):
     class Removing(MemoryTransport):
         def answered(self, name, request):
@@ -162,8 +164,8 @@ def test_a_cluster_has_one_engine(obstacles, setting, is_resumed, engine, tiny, 
     assert ("no kernels" in federation.engine_reason) == (engine != "native")
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_nodes_say_whether_they_have_the_library():
     assert ray_cluster.ask_nodes(None, library.missing) == [""]
 

@@ -19,7 +19,7 @@ from fedgen.models.builtin.text_encoder import MiniLmEncoder
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[text]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 PIECES = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "b", "##a", "##b", "ab", ".", *map(str, range(10))]
 WIDTH = 12
@@ -56,6 +56,7 @@ def test_no_extra_installs_a_model() -> None:
     assert {*extras["text"]} <= {*extras["hub"]}
 
 
+@pytest.mark.ci
 def test_embeddings_are_the_mean_pooled_states_of_transformers(small: Path) -> None:
     """Long texts are truncated, and a text cannot spell a special token."""
     texts = ["Abba.", "b", "a b A x. " + 9 * "ab ", "", "[SEP] a\ufffd"]
@@ -67,6 +68,7 @@ def test_embeddings_are_the_mean_pooled_states_of_transformers(small: Path) -> N
         torch.testing.assert_close(found, torch.cat(expected))
 
 
+@pytest.mark.ci
 def test_texts_are_encoded_once_and_truncated_ones_are_counted(small: Path, tmp_path: Path) -> None:
     write_csv(tmp_path / "train.csv", ["a b a b a b,x", "a,y", "b,x"])
     write_csv(tmp_path / "test.csv", ["a b,x"])
@@ -77,6 +79,7 @@ def test_texts_are_encoded_once_and_truncated_ones_are_counted(small: Path, tmp_
     assert len(list((tmp_path / "encoded").iterdir())) == 1
 
 
+@pytest.mark.ci
 def test_minilm_is_trained_under_the_names_of_stored_runs(small: Path, tmp_path: Path) -> None:
     write_csv(tmp_path / "texts.csv", [f"{5 * ('a ', 'b ')[each % 2]},{'ab'[each % 2]}" for each in range(20)])
     experiment = Experiment(
@@ -98,6 +101,7 @@ def test_minilm_is_trained_under_the_names_of_stored_runs(small: Path, tmp_path:
     assert names[-3:] == ["encoder.encoder.layer.1.output.LayerNorm.bias", "head.weight", "head.bias"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("published")
 def test_minilm_gives_the_expected_sentence_similarities() -> None:
     food, bread, baby = MiniLmEncoder().encode(
@@ -107,8 +111,9 @@ def test_minilm_gives_the_expected_sentence_similarities() -> None:
     assert float(food @ baby) == pytest.approx(-0.1050, abs=1e-3)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("published")
-@pytest.mark.data("banking77/minilm.npz", "banking77/train.csv")
+@pytest.mark.needs(data=["banking77/minilm.npz", "banking77/train.csv"])
 def test_minilm_gives_the_embeddings_that_banking77_comes_with(data_dir: Path) -> None:
     [texts] = read_columns(data_dir / "banking77" / "train.csv", ["text"])
     with np.load(data_dir / "banking77" / "minilm.npz") as file:

@@ -13,6 +13,7 @@ from fedgen.server.exports.standalone import load
 CIFAR, IMAGENET = ((3, 32, 32), 10), ((3, 224, 224), 1000)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("depth", "data", "parameters"),
     [
@@ -55,7 +56,7 @@ def test_bad_settings_name_their_cause():
         ResNet(norm="group", groups=32).module(*CIFAR)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("norm", ["batch", "group"])
 def test_resnet_learns_and_its_export_predicts_the_same(norm, tiny, run_in, tmp_path):
     experiment = tiny(
@@ -71,7 +72,8 @@ def test_resnet_learns_and_its_export_predicts_the_same(norm, tiny, run_in, tmp_
     assert (predicted == data.test_y).float().mean() == pytest.approx(result.metrics["accuracy"], abs=0.005)
 
 
-@pytest.mark.transformers
+@pytest.mark.ci
+@pytest.mark.needs("hub")
 def test_resnet_50_has_the_tensors_of_a_published_checkpoint():
     hub = pytest.importorskip("huggingface_hub")
     weights = load_file(hub.hf_hub_download("timm/resnet50.a1_in1k", "model.safetensors"))

@@ -15,7 +15,7 @@ from fedgen.server.run.trained.trained_model import trained_model
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
-pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
+pytestmark = [pytest.mark.needs("hub"), pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 
 TOKENS = {"vocab_size": len(VOCABULARY), "pad_token_id": 0, "eos_token_id": 1, "bos_token_id": 1}
 LAYERS = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -79,6 +79,8 @@ def mean_loss(model: Any, prompts: list[list[int]], answers: list[list[int]]) ->
     return total / sum(map(len, answers))
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["t5"])
 @pytest.mark.parametrize("name", LANGUAGE)
 def test_a_language_model_agrees_with_transformers_and_peft(name: str, tmp_path: Path) -> None:
     has_encoder = name in ("t5", "bart")
@@ -109,6 +111,7 @@ def test_a_language_model_agrees_with_transformers_and_peft(name: str, tmp_path:
             assert decoded.partition("<turn>")[0].strip() == text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", VISION)
 def test_an_image_classifier_agrees_with_transformers_and_peft(name: str, tmp_path: Path) -> None:
     loader = transformers.AutoModelForImageClassification

@@ -11,7 +11,7 @@ from fedgen.models.hub.centred_head import centred_head_names
 from fedgen.models.quantised import quantised_layers
 from fedgen.server.run.trained.trained_model import trained_model
 
-pytestmark = [pytest.mark.extra, pytest.mark.transformers]
+pytestmark = [pytest.mark.ci, pytest.mark.needs("hub")]
 
 NAMES = {"name": "names", "patterns": ["*LayerNorm*"]}
 
@@ -55,6 +55,7 @@ def module_of(experiment):
     return Federation(experiment).learner.model.module
 
 
+@pytest.mark.release(unless=["distilbert-head-False"])
 @pytest.mark.parametrize(
     ("encoder", "trained", "save_trained_only"),
     [
@@ -123,6 +124,7 @@ def test_the_constants_follow_the_start_weights(models, tmp_path):
     assert not torch.allclose(*(module.classifier.parametrizations.bias[0].scaled_mean for module in modules))
 
 
+@pytest.mark.release
 def test_new_layers_are_not_quantised(models, tmp_path):
     pytest.importorskip("bitsandbytes")
     experiment = experiment_of(models, "distilbert", trained="lora", quantisation="nf4", save_trained_only=True)

@@ -19,7 +19,7 @@ from fedgen.models.trained_subsets import reinitialised_parameters
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +42,7 @@ def experiment(folder: Path, name: str, label: str = "three", rounds: int = 2, *
     )
 
 
+@pytest.mark.ci
 def test_a_model_name_is_the_only_setting_needed(folder: Path, tmp_path: Path) -> None:
     result: Result = run(experiment(folder, "distilbert"), tmp_path / "run")
     assert result.state == "completed", result.message
@@ -53,6 +54,7 @@ def test_a_model_name_is_the_only_setting_needed(folder: Path, tmp_path: Path) -
     assert [*model["sha256"]] == ["model.safetensors"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["head", "biases", {"name": "names", "patterns": ["*layer.1*"]}, {"name": "lora"}])
 def test_layers_without_pretrained_weights_are_always_trained(trained: Any, folder: Path) -> None:
     """DistilBERT has a random layer below its head."""
@@ -63,6 +65,7 @@ def test_layers_without_pretrained_weights_are_always_trained(trained: Any, fold
     assert not any("word_embeddings.weight" in name for name in model.parameters.shapes if "parametriz" not in name)
 
 
+@pytest.mark.ci
 def test_texts_are_as_long_as_the_longest_of_their_batch(folder: Path) -> None:
     module = Federation(experiment(folder, "bert")).learner.model.module
     assert isinstance(module, Outputs)
@@ -72,6 +75,7 @@ def test_texts_are_as_long_as_the_longest_of_their_batch(folder: Path) -> None:
     assert lengths == [5]
 
 
+@pytest.mark.ci
 def test_outputs_are_found_by_the_names_of_classes(folder: Path) -> None:
     """The saved model has Y before X, and the data x before y."""
     module = Federation(experiment(folder, "bert", label="two")).learner.model.module.eval()
@@ -81,6 +85,7 @@ def test_outputs_are_found_by_the_names_of_classes(folder: Path) -> None:
         torch.testing.assert_close(module(ids), saved(ids).logits.flip(1))
 
 
+@pytest.mark.ci
 def test_other_weights_are_refused(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder, tmp_path / "own")
     result = run(experiment(tmp_path / "own", "bert"), tmp_path / "run")
@@ -89,6 +94,7 @@ def test_other_weights_are_refused(folder: Path, tmp_path: Path) -> None:
         resume(result.folder, rounds=3)
 
 
+@pytest.mark.ci
 def test_all_runs_of_a_study_have_one_model(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder, tmp_path / "own")
     asked = experiment(tmp_path / "own", "bert", rounds=1)
@@ -98,6 +104,7 @@ def test_all_runs_of_a_study_have_one_model(folder: Path, tmp_path: Path) -> Non
         sweep(asked, out=tmp_path / "study", seeds=2)
 
 
+@pytest.mark.ci
 def test_the_optimiser_suits_what_is_trained(folder: Path) -> None:
     chosen = experiment(folder, "bert")
     assert (chosen.training.optimizer.name, chosen.training.optimizer.params["lr"]) == ("adam", 5e-5)
@@ -107,6 +114,7 @@ def test_the_optimiser_suits_what_is_trained(folder: Path) -> None:
     assert Experiment().replace(model={"name": "a/b"}).training.optimizer.name == "adam"
 
 
+@pytest.mark.release
 def test_images_are_classified_and_encoded(folder: Path, tmp_path: Path) -> None:
     name = str(folder / "vit")
     finetuned = Experiment(
@@ -122,6 +130,7 @@ def test_images_are_classified_and_encoded(folder: Path, tmp_path: Path) -> None
     assert len(result.predict(torch.rand(3, 1, 8, 8)).labels) == 3
 
 
+@pytest.mark.release
 def test_sites_use_the_model_that_the_server_names(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +156,8 @@ def test_sites_use_the_model_that_the_server_names(
     assert len(result.predict(TEXTS).labels) == len(TEXTS)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["bert"])
 @pytest.mark.parametrize("name", ["distilbert", "bert"])
 def test_transformers_opens_what_is_exported(name: str, folder: Path, tmp_path: Path) -> None:
     result = run(experiment(folder, name, label="two", rounds=1), tmp_path / "run")
@@ -237,6 +248,7 @@ def test_a_name_that_is_neither_a_folder_nor_a_hub_name_is_refused() -> None:
     assert "is neither a folder nor a hub name" in refused("./no/such/folder")
 
 
+@pytest.mark.ci
 def test_a_run_of_an_earlier_version_resumes_with_the_same_trained_layers(folder: Path, tmp_path: Path) -> None:
     """A layer that no file had stayed as it was below a head."""
     own = {"folder": str(folder / "distilbert"), "trained": "head", "train_new": False}
@@ -258,6 +270,7 @@ TOKENIZERS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tokenizer", TOKENIZERS)
 def test_a_tokenizer_must_be_of_the_models_family(tokenizer: str, folder: Path) -> None:
     name = tokenizer if tokenizer == "byte_pairs" else str(folder / tokenizer)
@@ -270,6 +283,7 @@ def test_a_tokenizer_must_be_of_the_models_family(tokenizer: str, folder: Path) 
         assert Federation(asked).experiment.data.dataset.params["tokenizer"] == name
 
 
+@pytest.mark.ci
 def test_inputs_that_a_model_cannot_read_are_named(folder: Path) -> None:
     with pytest.raises(SettingError, match="holds no tokenizer, and reads no texts"):
         Federation(experiment(folder, "vit"))
@@ -284,6 +298,7 @@ def test_inputs_that_a_model_cannot_read_are_named(folder: Path) -> None:
 SMALLEST = "sentence-transformers/all-MiniLM-L6-v2"
 
 
+@pytest.mark.ci
 def test_a_model_of_the_hub_is_loaded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         newest = HubSnapshot.of(SMALLEST)

@@ -20,7 +20,7 @@ pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs t
 import transformers  # noqa: E402
 from peft_models import TOKENS, compute_loss, load_base, load_with_lora, with_own_loss  # noqa: E402
 
-pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore:MatMul8bitLt")]
+pytestmark = [pytest.mark.needs("hub"), pytest.mark.filterwarnings("ignore:MatMul8bitLt")]
 
 TEST_BATCH = {"ids": TOKENS[8:]}
 
@@ -42,9 +42,10 @@ def counted(folder, log, kind="float32"):
 
 
 def slow(*values, id):
-    return pytest.param(*values, id=id, marks=pytest.mark.slow)
+    return pytest.param(*values, id=id, marks=pytest.mark.release)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "tables"),
     [
@@ -65,6 +66,7 @@ def test_a_model_is_loaded_at_most_twice(folder, tmp_path, kind, tables):
     assert len(log.read_text()) <= 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["4-bit", "8-bit"])
 def test_copies_share_quantised_weights_and_keep_their_scales(folder, kind):
     given = load_with_lora(folder / "llama", kind).eval()
@@ -76,6 +78,7 @@ def test_copies_share_quantised_weights_and_keep_their_scales(folder, kind):
     assert places[0] == places[1] == places[2]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["4-bit", slow("8-bit", id="8-bit"), slow("bfloat16", id="bfloat16")])
 def test_a_result_opens_and_exports_as_an_adapter(folder, tmp_path, kind):
     result = fedgen.run(with_own_loss({"name": load_with_lora(folder / "llama", kind)}), tmp_path / "run")
@@ -87,6 +90,7 @@ def test_a_result_opens_and_exports_as_an_adapter(folder, tmp_path, kind):
         assert compute_loss(module, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
 
 
+@pytest.mark.release
 def test_codes_that_read_as_nan_open_and_export(folder, tmp_path):
     base = load_base(folder / "llama", "4-bit-in-bfloat16")
     base.model.layers[0].mlp.up_proj.weight.data.view(torch.uint8)[0] = 255
@@ -97,6 +101,7 @@ def test_codes_that_read_as_nan_open_and_export(folder, tmp_path):
     assert (fedgen.export(result.folder, tmp_path / "adapter", adapter=True) / "adapter_config.json").exists()
 
 
+@pytest.mark.ci
 def test_an_adapter_that_transformers_has_added_is_exported(folder, tmp_path):
     model = load_base(folder / "llama", "4-bit")
     model.add_adapter(peft.LoraConfig(r=4, target_modules=["q_proj", "v_proj"]), "own")
@@ -107,7 +112,7 @@ def test_an_adapter_that_transformers_has_added_is_exported(folder, tmp_path):
     assert compute_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_adapter_that_lacks_trained_weights_is_not_exported(folder, tmp_path):
     model = load_with_lora(folder / "llama")
     model.get_base_model().model.norm.requires_grad_()
@@ -116,7 +121,7 @@ def test_an_adapter_that_lacks_trained_weights_is_not_exported(folder, tmp_path)
         fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_lora_on_a_bfloat16_object_exports_as_an_adapter(folder, tmp_path):
     model = {"name": load_base(folder / "llama", "bfloat16"), "trained": "lora"}
     result = fedgen.run(with_own_loss(model), tmp_path / "run")
@@ -125,6 +130,7 @@ def test_lora_on_a_bfloat16_object_exports_as_an_adapter(folder, tmp_path):
     assert compute_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], rel=0.02)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["4-bit", slow("float32", id="float32"), slow("bfloat16", id="bfloat16")])
 def test_a_peft_object_trains_on_chat(folder, tmp_path, kind):
     given = load_with_lora(folder / "llama", kind)
@@ -143,7 +149,7 @@ def test_a_peft_object_trains_on_chat(folder, tmp_path, kind):
         assert (fedgen.export(result.folder, tmp_path / "merged") / "config.json").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_object_trains_on_chat_as_its_folder_does(folder, tmp_path):
     of_folder = finetuning(folder, "llama").replace(training={"optimizer": {"name": "sgd", "lr": 0.1}})
     data = {"dataset": {**CHAT, "tokenizer": str(folder / "llama")}}
@@ -153,6 +159,7 @@ def test_an_object_trains_on_chat_as_its_folder_does(folder, tmp_path):
     assert fedgen.run(of_object, tmp_path / "object").metrics["loss"] == pytest.approx(expected.metrics["loss"])
 
 
+@pytest.mark.ci
 def test_gossip_peers_start_from_one_adapter(folder):
     make = partial(load_with_lora, str(folder / "llama"))
     federation = Federation(with_own_loss({"name": make}, federation={"mode": "gossip"}))
@@ -174,6 +181,7 @@ class WithTeacher(nn.Module):
         return outputs
 
 
+@pytest.mark.ci
 def test_frozen_weights_that_training_changes_are_not_shared(folder):
     experiment = with_own_loss({"name": partial(WithTeacher, str(folder / "llama"))})
     model = Federation(experiment).learner.model
@@ -197,6 +205,7 @@ def with_tensor_subclass(folder):
     return model
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("make", "model", "facts"),
     [
@@ -215,6 +224,7 @@ def test_what_cannot_train_is_refused(folder, make, model, facts):
         assert not missing(str(refusal.value), *facts)
 
 
+@pytest.mark.ci
 def test_a_note_says_that_quantised_matrices_stay_frozen(folder):
     federation = Federation(with_own_loss({"name": load_base(folder / "llama", "8-bit")}))
     assert any("quantised" in note for note in notes(federation))
@@ -243,6 +253,7 @@ def test_a_classifier_on_a_bfloat16_checkpoint_trains_and_exports(folder, tmp_pa
     assert classification_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], rel=0.02)
 
 
+@pytest.mark.release(unless=["p-tuning"])
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("kind", ["p-tuning", "pissa", "resized", "without-files"])
 def test_an_exported_adapter_has_the_loss_of_its_run(folder, tmp_path, kind):
@@ -267,6 +278,7 @@ def test_an_exported_adapter_has_the_loss_of_its_run(folder, tmp_path, kind):
     assert compute_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-4)
 
 
+@pytest.mark.release
 def test_an_adapter_of_a_changed_base_is_not_exported(folder, tmp_path):
     base = load_base(folder / "llama")
     base.model.norm.weight.data *= 1.01
@@ -275,6 +287,7 @@ def test_an_adapter_of_a_changed_base_is_not_exported(folder, tmp_path):
     assert not (tmp_path / "adapter/adapter_config.json").exists()
 
 
+@pytest.mark.release
 def test_two_active_adapters_are_not_exported_as_one(folder, tmp_path):
     model = load_with_lora(folder / "llama")
     model.add_adapter("second", peft.LoraConfig(r=2, target_modules=["k_proj"]))
@@ -283,6 +296,7 @@ def test_two_active_adapters_are_not_exported_as_one(folder, tmp_path):
         export_adapter(model, tmp_path)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_lora_on_the_embeddings_trains_on_chat(folder, tmp_path):
     model = with_lora(load_base(folder / "llama"), target_modules=["embed_tokens"], task_type="CAUSAL_LM")
@@ -304,6 +318,7 @@ def test_a_second_adapter_is_warned_of(folder):
     assert not missing(" ".join(notes(federation)), "second adapter")
 
 
+@pytest.mark.release
 def test_mistral_3_trains_on_text_and_exports(folder, tmp_path):
     sizes = {
         "hidden_size": 16,

@@ -42,7 +42,7 @@ from fedgen.server.store.checkpoint import load_newest
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 LLAMA_7B = {
     "vocab_size": 32_000,
@@ -134,6 +134,7 @@ def loads(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     return seen
 
 
+@pytest.mark.ci
 def test_no_code_and_no_kernel_is_loaded(folder: Path, loads: list[dict[str, Any]], tmp_path: Path) -> None:
     module: Any = Federation(writer(folder)).learner.model.module
     assert not module.model.use_kernels
@@ -144,6 +145,7 @@ def test_no_code_and_no_kernel_is_loaded(folder: Path, loads: list[dict[str, Any
         pretrained.from_folder("AutoConfig", str(tmp_path))
 
 
+@pytest.mark.release
 def test_a_gpu_trains_with_dropout_and_batch_statistics(folder: Path, gpu: torch.device) -> None:
     model = Federation(classifier(folder, {"device": "cuda"})).learner.model
     assert all(part.training for part in model.scratch.modules())
@@ -154,6 +156,7 @@ def test_a_gpu_trains_with_dropout_and_batch_statistics(folder: Path, gpu: torch
     assert (row[statistics] != start[statistics]).all()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["all", LORA])
 def test_the_model_is_loaded_once_and_probed_in_two_passes(
     trained: Any, folder: Path, passes: list[bool], loads: list[dict[str, Any]]
@@ -162,6 +165,7 @@ def test_the_model_is_loaded_once_and_probed_in_two_passes(
     assert (len(loads), len(passes)) == (1, 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["head", LORA])
 def test_a_worker_takes_the_findings_of_the_coordinator(trained: Any, folder: Path, passes: list[bool]) -> None:
     coordinator = Federation(classifier(folder, trained=trained))
@@ -191,6 +195,7 @@ def tracer(monkeypatch: pytest.MonkeyPatch) -> Tracer:
     return Tracer()
 
 
+@pytest.mark.ci
 def test_the_gpu_holds_one_copy_of_the_weights(folder: Path, tracer: Tracer) -> None:
     with tracer:
         federation = Federation(writer(folder, training={"device": "cuda", **SPSA}))
@@ -203,6 +208,7 @@ def test_the_gpu_holds_one_copy_of_the_weights(folder: Path, tracer: Tracer) -> 
     assert counts.peak - samples_bytes < 1.05 * row.nbytes
 
 
+@pytest.mark.ci
 def test_training_does_not_change_the_initial_model(folder: Path) -> None:
     federation = Federation(writer(folder, trained=LORA))
     start = federation.method.initial_state(0)["model"]
@@ -211,6 +217,7 @@ def test_training_does_not_change_the_initial_model(folder: Path) -> None:
     assert torch.equal(federation.method.initial_state(0)["model"], start)
 
 
+@pytest.mark.ci
 def test_a_coordinator_of_gpu_workers_never_loads_a_huge_model(
     folder: Path, passes: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,6 +231,7 @@ def test_a_coordinator_of_gpu_workers_never_loads_a_huge_model(
     assert not any(passes)
 
 
+@pytest.mark.ci
 def test_a_probed_model_frees_its_weights(folder: Path) -> None:
     model = Federation(writer(folder, trained=LORA)).learner.model
     weights = [weakref.ref(weight) for weight in model.module.parameters()]
@@ -247,6 +255,7 @@ print((peak - before) / (4 * model.layout.size))
 """
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="pages of mapped files are given back on Linux")
 def test_gpt2_peaks_below_one_and_a_half_times_its_weights(folder: Path, tmp_path: Path) -> None:
     configuration = transformers.GPT2Config(n_layer=3)  # 61 million parameters, of which one tensor has 39
@@ -263,6 +272,7 @@ def test_gpt2_peaks_below_one_and_a_half_times_its_weights(folder: Path, tmp_pat
     assert float(done.stdout) < 1.5
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make", [writer, classifier])
 def test_frozen_weights_in_bfloat16_learn_alike_and_are_saved_exactly(make: Any, folder: Path, tmp_path: Path) -> None:
     lora = {**LORA, "patterns": ["*v_*"]}
@@ -278,6 +288,7 @@ def test_frozen_weights_in_bfloat16_learn_alike_and_are_saved_exactly(make: Any,
     assert all(torch.equal(files[0][name], files[1][name]) for name in keys)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["llama", "gpt"])
 def test_checkpointed_activations_and_micro_batches_give_the_same_model(name: str, folder: Path) -> None:
     def row(**training: Any) -> Tensor:
@@ -291,6 +302,8 @@ def test_checkpointed_activations_and_micro_batches_give_the_same_model(name: st
         torch.testing.assert_close(row(checkpoint_activations=True, micro_batch_size=1), plain)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("trained", [LORA, "subspace", "biases"])
 @pytest.mark.parametrize("name", ["llama", "gpt"])
 def test_the_merged_model_computes_what_was_trained(name: str, trained: Any, folder: Path) -> None:
@@ -305,6 +318,7 @@ def test_the_merged_model_computes_what_was_trained(name: str, trained: Any, fol
         torch.testing.assert_close(merged(x).logits, model.forward(model.layout.view(row), x), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.release
 def test_the_trained_part_alone_is_saved_on_request_and_every_reader_takes_it(folder: Path, tmp_path: Path) -> None:
     merged = run(classifier(folder, trained=LORA), tmp_path / "merged")
     alone = run(classifier(folder, trained=LORA, save_trained_only=True), tmp_path / "alone")
@@ -325,6 +339,7 @@ def test_the_trained_part_alone_is_saved_on_request_and_every_reader_takes_it(fo
         Federation(classifier(folder, weights=weights))
 
 
+@pytest.mark.release
 def test_during_the_rounds_only_trained_weights_are_written(folder: Path, tmp_path: Path) -> None:
     seen = []
 
@@ -352,6 +367,7 @@ def plan_of(federation: Federation) -> MemoryPlan:
     return plan
 
 
+@pytest.mark.release
 def test_the_plan_bounds_what_the_mock_gpu_allocates_in_a_step(folder: Path, tracer: Tracer) -> None:
     chosen = writer(folder, training={"device": "cuda", "block": 2, "checkpoint_activations": True}, trained=LORA)
     plan = plan_of(Federation(chosen, on_host=True))
@@ -373,8 +389,7 @@ def llama_7b(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
         yield {"name": "llama-7b", "length": 512}
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_lora_of_rank_16_on_7_billion_parameters_fits_24_gb(folder: Path, llama_7b: dict[str, Any]) -> None:
     training = {"device": "cuda", "checkpoint_activations": True}
     chosen = writer(folder, training=training, trained={**LORA, "rank": 16}, frozen_dtype="bfloat16", **llama_7b)
@@ -386,6 +401,7 @@ def test_lora_of_rank_16_on_7_billion_parameters_fits_24_gb(folder: Path, llama_
     assert sum(map(Tensor.numel, state.values())) == plan.trained_weights < 0.03 * plan.frozen_weights
 
 
+@pytest.mark.release
 def test_check_shows_that_spsa_on_7_billion_parameters_fits_40_gb(
     folder: Path, llama_7b: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

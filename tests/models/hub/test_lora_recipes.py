@@ -16,7 +16,7 @@ peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 ROUNDS, EPOCHS, LR = 2, 2, 0.5
 
@@ -110,6 +110,7 @@ def test_fedsa_averages_a_and_keeps_b(experiment_of):
         fedgen.export(result.folder, "adapter", adapter=True)
 
 
+@pytest.mark.release
 def test_fedex_gives_the_mean_of_the_merged_models(experiment_of):
     def merged(model):
         return tensors_of(copy.deepcopy(model).merge_and_unload(), "_proj")
@@ -134,6 +135,7 @@ def test_fedex_gives_the_mean_of_the_merged_models(experiment_of):
     )
 
 
+@pytest.mark.release
 def test_unequal_ranks_equal_smaller_adapters_that_are_padded_with_zeros(experiment_of, model_folder):
     def train_with_rank(adapter, rank, batch):
         config = peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=["q_proj", "v_proj"])  # the same scale

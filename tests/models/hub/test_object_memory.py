@@ -30,7 +30,7 @@ from fedgen.server.study.execution.cluster_capacity import _bytes_of_run
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 peft = pytest.importorskip("peft")
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 LORA = {"name": "lora", "rank": 1}
 
@@ -78,15 +78,16 @@ def evaluate(model, loader, context):
     return {"score": 0.0}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("form", "has_adapters", "has_test_loop", "most"),
     [
         ("object", True, False, 1.3),
         ("function", False, False, 1.3),
-        pytest.param("object", False, False, 1.3, marks=pytest.mark.slow),
-        pytest.param("function", True, False, 1.3, marks=pytest.mark.slow),
-        pytest.param("function", True, True, 1.3, marks=pytest.mark.slow),
-        pytest.param("object", True, True, 2.3, marks=pytest.mark.slow),
+        pytest.param("object", False, False, 1.3, marks=pytest.mark.release),
+        pytest.param("function", True, False, 1.3, marks=pytest.mark.release),
+        pytest.param("function", True, True, 1.3, marks=pytest.mark.release),
+        pytest.param("object", True, True, 2.3, marks=pytest.mark.release),
     ],
 )
 def test_the_peak_of_a_serial_run(form, has_adapters, has_test_loop, most, folder, large, tmp_path):
@@ -121,7 +122,7 @@ def test_the_trial_for_the_head_of_a_classifier_copies_no_weights():
     assert [weight.requires_grad for weight in model.parameters()] == is_trained
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_pickling_and_unpickling_an_object_each_take_its_size_once():
     model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(40)))
     size = sum(weight.nbytes for weight in model.parameters())
@@ -130,8 +131,8 @@ def test_pickling_and_unpickling_an_object_each_take_its_size_once():
     assert peak_growth(lambda: pickle.loads(pickled)) < 1.3 * size
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_only_the_object_store_copies_a_pickle_that_is_sent(tiny):
     size = 100_000_000
     setup = setup_of(tiny(), (), local=True)
@@ -157,6 +158,7 @@ def with_maximum_norm(model):
     return model
 
 
+@pytest.mark.release(unless=["None-tables2-False", "None-tables4-False", "with_maximum_norm-tables6-False"])
 @pytest.mark.parametrize(
     ("change", "tables", "is_borrowed"),
     [
@@ -178,6 +180,7 @@ def test_only_weights_that_nothing_writes_are_borrowed(change, tables, is_borrow
     assert addresses == frozen_addresses(snapshot) if is_borrowed else addresses.isdisjoint(frozen_addresses(snapshot))
 
 
+@pytest.mark.release(unless=["biases"])
 @pytest.mark.parametrize("trained", ["all", "head", "biases", "shifts", LORA], ids=str)
 def test_no_run_or_result_changes_the_object_or_its_snapshot(trained, folder, tmp_path):
     model = load(folder / "gpt", has_adapters=False)
@@ -194,6 +197,7 @@ def test_no_run_or_result_changes_the_object_or_its_snapshot(trained, folder, tm
     assert fedgen.run(experiment, tmp_path / "second").sha256 == first.sha256
 
 
+@pytest.mark.release
 def test_start_weights_do_not_reach_the_snapshot(folder, tmp_path):
     trained = fedgen.run(with_model(folder, load(folder / "gpt", has_adapters=False)), tmp_path / "trained")
     model = load(folder / "gpt", has_adapters=False)
@@ -202,6 +206,7 @@ def test_start_weights_do_not_reach_the_snapshot(folder, tmp_path):
     torch.testing.assert_close(objects.get(experiment.model.name).state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.release
 def test_plans_count_the_copies_of_an_object_and_a_large_one_gets_a_note(folder, monkeypatch):
     def plan(name, **training):
         experiment = with_model(folder, name).replace(runtime={"backend": "ray"}, training=training)

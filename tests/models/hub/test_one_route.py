@@ -26,7 +26,7 @@ peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers  # noqa: E402
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 TOKENS = torch.randint(9, 21, (10, 6), generator=torch.Generator().manual_seed(0))
 IMAGES = torch.rand(10, 3, 8, 8, generator=torch.Generator().manual_seed(0))
@@ -158,8 +158,8 @@ def resolved(result):
     return tomllib.loads((result.folder / "resolved.toml").read_text())
 
 
-@pytest.mark.slow
-@pytest.mark.cross_product
+@pytest.mark.ci
+@pytest.mark.release(unless=["compute_loss-corpus-function", "fit-tokenised-peft"])
 @pytest.mark.parametrize("form", ["object", "function", "peft"])
 @pytest.mark.parametrize("data", DATA)
 @pytest.mark.parametrize("code", CODE)
@@ -188,6 +188,7 @@ def generate(model, loader, context):
     return {"token": answer[0, -1]}
 
 
+@pytest.mark.release(unless=["name-built_in-bfloat16"])
 @pytest.mark.parametrize(
     ("form", "code", "frozen_dtype"),
     [("name", "built_in", "bfloat16"), ("name", "compute_loss", "float32"), ("peft", "built_in", "bfloat16")],
@@ -238,8 +239,8 @@ def final_norm(module):
     return weight.unique().tolist()
 
 
-@pytest.mark.slow
-@pytest.mark.cross_product
+@pytest.mark.ci
+@pytest.mark.release(unless=["aggregated_tensors-fit-function", "local_tensors-all-peft"])
 @pytest.mark.parametrize("form", ["name", "object", "function", "peft"])
 @pytest.mark.parametrize("code", ["fit", "all"])
 @pytest.mark.parametrize("key", ["aggregated_tensors", "local_tensors"])
@@ -253,6 +254,7 @@ def test_a_frozen_weight_can_be_aggregated_or_local(folder, tmp_path, form, code
         assert [final_norm(result.model(client=client)) for client in (None, 0, 1)] == [[1], [3], [5]]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("code", ["built_in", "compute_loss"])
 def test_local_adapters_of_a_name_equal_those_of_an_object(folder, tmp_path, code):
     forms = ("name", "object")
@@ -264,7 +266,8 @@ def test_local_adapters_of_a_name_equal_those_of_an_object(folder, tmp_path, cod
     assert not torch.allclose(*by_name)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.release(unless=["peft-images-built_in"])
 @pytest.mark.parametrize(
     ("form", "data", "code"),
     [
@@ -283,7 +286,8 @@ def test_the_adapter_loads_in_peft(folder, tmp_path, form, data, code):
     torch.testing.assert_close(loaded(**inputs).logits, result.model()(**inputs).logits)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.release(unless=["peft-built_in"])
 @pytest.mark.parametrize(("form", "code"), [("name", "compute_loss"), ("peft", "built_in")])
 def test_a_classifier_predicts_and_loads_in_transformers(folder, tmp_path, form, code):
     result = result_of(folder, form, "tokenised", code)
@@ -298,6 +302,7 @@ def with_swapped_classes(folder, form, code):
     return experiment_of(folder, form, "tokenised", code, **model_section(form, str(folder / "swapped")))
 
 
+@pytest.mark.release(unless=["object-built_in"])
 @pytest.mark.parametrize(("form", "code"), [("name", "compute_loss"), ("object", "built_in"), ("name", "evaluate")])
 def test_the_outputs_of_a_trained_head_are_matched_to_the_classes_by_name(folder, tmp_path, form, code):
     experiment = with_swapped_classes(folder, form, code)
@@ -325,6 +330,7 @@ def test_the_memory_of_a_step_with_a_custom_loss_is_planned(folder):
     assert plan.step_bytes > plan.evaluation_bytes > 0
 
 
+@pytest.mark.release
 def test_an_object_with_a_custom_loss_generates_like_its_name(folder):
     by_name, as_object = (result_of(folder, form, "chat", "compute_loss") for form in ("name", "object"))
     texts = by_name.predict(WORDS).texts
@@ -417,6 +423,14 @@ def plain_module(path):
     return nn.Sequential(nn.Embedding(21, 2), transformers.activations.GELUActivation(), nn.Flatten(), nn.Linear(12, 2))
 
 
+@pytest.mark.release(
+    unless=[
+        "make2-training2-expected2",
+        "plain_module-training4-expected4",
+        "with_peft-training6-expected6",
+        "with_peft-training9-expected9",
+    ]
+)
 @pytest.mark.parametrize(
     ("make", "training", "expected"),
     [

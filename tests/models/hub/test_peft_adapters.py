@@ -21,9 +21,9 @@ from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.run.trained.trained_model import trained_model
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
-peft = pytest.importorskip("peft", reason="make extratest runs this test")
+peft = pytest.importorskip("peft", reason="make test TIER=ci runs this test")
 
-pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
+pytestmark = [pytest.mark.needs("hub"), pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 
 TASKS = {
     "t5": ("AutoModelForSeq2SeqLM", "SEQ_2_SEQ_LM", CHAT),
@@ -66,6 +66,8 @@ def assert_close(found: torch.Tensor, expected: torch.Tensor) -> None:
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["llama-options3-None", "llama-options5-all-linear"])
 @pytest.mark.parametrize(
     ("name", "options", "targets"),
     [
@@ -88,6 +90,8 @@ def test_the_same_targets_give_the_parameters_of_peft(name: str, options: Any, t
     assert sorted(map(sorted, shapes.values())) == sorted(sorted(each.shape) for each in theirs if each.requires_grad)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("trained", ["lora", "biases"])
 @pytest.mark.parametrize("name", ["gpt", "llama"])
 def test_a_pretrained_language_head_stays_frozen(name: str, trained: str, folder: Path, tmp_path: Path) -> None:
@@ -99,6 +103,7 @@ def test_a_pretrained_language_head_stays_frozen(name: str, trained: str, folder
     assert not [key for key in changed if re.search("lm_head|embed|wte|wpe", key)]
 
 
+@pytest.mark.ci
 def test_heads_that_are_new_or_for_other_classes_are_trained(folder: Path) -> None:
     names = {"name": "names", "patterns": ["*.0.*"]}
     assert (
@@ -111,6 +116,7 @@ def test_heads_that_are_new_or_for_other_classes_are_trained(folder: Path) -> No
         assert (torch.equal(head, saved), head.requires_grad) == (is_kept, not is_kept)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["lora", "biases"])
 def test_a_stored_run_resumes_with_what_it_trained(trained: str, folder: Path, tmp_path: Path) -> None:
     grouped = {"grouped": True} if trained == "lora" else {}
@@ -123,6 +129,7 @@ def test_a_stored_run_resumes_with_what_it_trained(trained: str, folder: Path, t
     assert fedgen.resume(tmp_path / "run", rounds=2).sha256 == whole.sha256
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -145,6 +152,7 @@ def test_an_exported_adapter_has_the_logits_of_the_run_and_starts_another(
     assert second.history["train_loss"][0] == pytest.approx(first.metrics["loss"], abs=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["sentiment", "t5"])
 def test_the_readme_of_a_classifier_loads_its_adapter(
     name: str, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -157,6 +165,7 @@ def test_the_readme_of_a_classifier_loads_its_adapter(
     assert_close(logits(names["model"]), logits_of_run(result.folder, best=True))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["llama", "gpt"])
 def test_training_from_an_adapter_has_the_losses_of_peft(name: str, folder: Path, tmp_path: Path) -> None:
     model = with_peft(folder, name, "all-linear", r=3, use_rslora=True, init_lora_weights=False)
@@ -177,6 +186,7 @@ def test_training_from_an_adapter_has_the_losses_of_peft(name: str, folder: Path
     assert fedgen.run(experiment, tmp_path / "run").history["train_loss"] == pytest.approx(losses, abs=1e-4)
 
 
+@pytest.mark.ci
 def test_an_adapter_may_list_target_modules_that_its_model_lacks(folder: Path, tmp_path: Path) -> None:
     model = with_peft(folder, "llama", ["q_proj", "query"], init_lora_weights=False)
     model.save_pretrained(tmp_path / "adapter")
@@ -184,6 +194,7 @@ def test_an_adapter_may_list_target_modules_that_its_model_lacks(folder: Path, t
     assert_close(module.eval()(IDS), logits(model))
 
 
+@pytest.mark.ci
 def test_modules_to_save_are_trained_even_if_they_still_equal_the_base_model(folder: Path, tmp_path: Path) -> None:
     pytest.importorskip("peft", minversion="0.22")  # earlier versions also take "norm" for "input_layernorm"
     model = with_peft(folder, "llama", ["q_proj"], modules_to_save=["lm_head", "norm"])
@@ -195,6 +206,7 @@ def test_modules_to_save_are_trained_even_if_they_still_equal_the_base_model(fol
         Federation(lora(folder, "gpt", tmp_path / "tied"))
 
 
+@pytest.mark.ci
 def test_with_frozen_a_the_mean_of_adapters_is_the_mean_of_their_products(folder: Path) -> None:
     def error(**options: Any) -> float:
         model = Federation(lora(folder, "gpt", **options)).learner.model
@@ -207,6 +219,7 @@ def test_with_frozen_a_the_mean_of_adapters_is_the_mean_of_their_products(folder
     assert [*shapes.values()] == [(4, 48)] * 2, "B has the outputs"
 
 
+@pytest.mark.release
 def test_gossip_peers_start_from_one_adapter_and_export_their_own(folder: Path, tmp_path: Path) -> None:
     experiment = lora(folder, "llama").replace(
         data={"clients": 4}, federation={"mode": "gossip"}, gossip={"topology": "ring"}
@@ -218,6 +231,7 @@ def test_gossip_peers_start_from_one_adapter_and_export_their_own(folder: Path, 
     assert_close(logits(loaded), logits_of_run(result.folder, client=2))
 
 
+@pytest.mark.ci
 def test_adapters_that_do_not_fit_are_refused(folder: Path, tmp_path: Path) -> None:
     adapter = tmp_path / "adapter"
     with_peft(folder, "llama", ["q_proj", "v_proj"]).save_pretrained(adapter)
@@ -243,6 +257,7 @@ def test_adapters_that_do_not_fit_are_refused(folder: Path, tmp_path: Path) -> N
             Federation(lora(folder, "llama", adapter))
 
 
+@pytest.mark.release
 def test_runs_without_a_faithful_adapter_are_not_exported_as_one(folder: Path, tmp_path: Path) -> None:
     fedgen.run(finetuning(folder, "gpt"), tmp_path / "has trained no adapter")
     fedgen.run(lora(folder, "gpt", tmp_path / "has trained no adapter/model.safetensors"), tmp_path / "did not start")
@@ -253,6 +268,7 @@ def test_runs_without_a_faithful_adapter_are_not_exported_as_one(folder: Path, t
             fedgen.export(run, tmp_path / "out", adapter=True)
 
 
+@pytest.mark.ci
 def test_an_adapter_beside_a_model_is_refused_in_new_runs_only(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder / "llama", tmp_path / "both")
     with_peft(folder, "llama", ["q_proj"]).save_pretrained(tmp_path / "both")
@@ -263,6 +279,7 @@ def test_an_adapter_beside_a_model_is_refused_in_new_runs_only(folder: Path, tmp
         assert check_federation(experiment).learner.model.layout.size  # as a stored run is opened
 
 
+@pytest.mark.release
 def test_the_head_of_an_adapter_follows_the_names_of_its_classes(folder: Path, tmp_path: Path) -> None:
     adapter = fedgen.export(fedgen.run(lora(folder, "masked"), tmp_path / "run").folder, tmp_path / "a", adapter=True)
     saved = load_file(adapter / "adapter_model.safetensors")["base_model.model.classifier.weight"]
@@ -281,11 +298,13 @@ def test_the_head_of_an_adapter_follows_the_names_of_its_classes(folder: Path, t
     assert "does not name its classes" in start("x", "Y")[1]
 
 
+@pytest.mark.ci
 def test_a_missing_target_is_named(folder: Path) -> None:
     run_notes = notes(Federation(lora(folder, "llama", target_modules=["q_proj", "v_prj"])))
     assert any("has no layer 'v_prj'" in note for note in run_notes)
 
 
+@pytest.mark.ci
 def test_without_peft_an_adapter_is_exported_unchecked(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -296,6 +315,7 @@ def test_without_peft_an_adapter_is_exported_unchecked(
     assert "unchecked" in (tmp_path / "adapter/README.md").read_text()
 
 
+@pytest.mark.ci
 def test_transformers_converts_the_names_of_a_checkpoint(folder: Path, tmp_path: Path) -> None:
     """That of a base model lacks the prefix, and an old one calls the weights of norms gamma."""
     tensors = {name: value + 1 for name, value in base_model(folder, "sentiment").bert.state_dict().items()}

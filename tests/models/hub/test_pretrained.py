@@ -19,7 +19,7 @@ from fedgen.models.hub.pretrained_tokens import TransformersTokenizer as Tokens
 
 transformers = pytest.importorskip("transformers", reason="pip install transformers runs this test")
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 MEASURES = {"loss": "token_cross_entropy", "metrics": ["perplexity"]}
 
@@ -50,6 +50,8 @@ KINDS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_folder_is_trained_and_its_weights_go_back_into_it(
@@ -74,6 +76,7 @@ def test_a_folder_is_trained_and_its_weights_go_back_into_it(
         torch.testing.assert_close(module.eval()(ids), tuned.eval()(ids).logits)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "trained"), [("bert", "all"), ("bert", "head"), ("gpt", "biases"), ("gpt", "lora")])
 def test_spsa_records_no_graph_and_finds_the_same_layers(name: str, trained: str, folder: Path, tmp_path: Path) -> None:
     chosen = experiment(folder, name, LABELLED, {"trained": trained}, "spsa")
@@ -87,6 +90,7 @@ def test_spsa_records_no_graph_and_finds_the_same_layers(name: str, trained: str
     assert (found.frozen.calls, found.frozen.uncached) == (expected.frozen.calls, expected.frozen.uncached)
 
 
+@pytest.mark.ci
 def test_every_text_ends_with_an_end_token(folder: Path) -> None:
     """Texts that are joined would otherwise run into each other. A last token of the tokenizer's own is enough."""
     for name, last in {"gpt": "<|endoftext|>", "bert": "[SEP]"}.items():
@@ -97,6 +101,7 @@ def test_every_text_ends_with_an_end_token(folder: Path) -> None:
         assert {row[-1] for row in rows} == {number}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["bert", "gpt"])
 def test_padding_does_not_change_the_outputs(name: str, folder: Path) -> None:
     tokenizer = Tokens(folder=str(folder / name))
@@ -109,6 +114,7 @@ def test_padding_does_not_change_the_outputs(name: str, folder: Path) -> None:
     torch.testing.assert_close(short[:1], alone)
 
 
+@pytest.mark.ci
 def test_a_head_with_the_same_number_of_classes_is_kept(folder: Path) -> None:
     """As transformers does."""
     saved = load_file(folder / "bert/model.safetensors")["classifier.weight"]

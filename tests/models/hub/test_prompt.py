@@ -16,7 +16,7 @@ from fedgen.server.exports.export_model import export_model
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 PROMPT = "the {text} a {gap} ."
 
@@ -52,6 +52,7 @@ def experiment(folder: Path, name: str, method: str = "sgd", **tables: Any) -> E
     ).replace(**tables)  # fmt: skip
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["bert", "distilbert", "gpt"])
 def test_scores_are_those_of_the_whole_model_for_the_whole_sentence(name: str, folder: Path) -> None:
     federation = Federation(experiment(folder, name))
@@ -84,6 +85,7 @@ def test_scores_are_those_of_the_whole_model_for_the_whole_sentence(name: str, f
         torch.testing.assert_close(module(federation.dataset.x), each, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["sgd", "scaffold", "spsa"])
 def test_every_method_trains_a_prompt_model(method: str, folder: Path, tmp_path: Path) -> None:
     result: Result = run(experiment(folder, "bert", method), tmp_path / "run")
@@ -94,6 +96,7 @@ def test_every_method_trains_a_prompt_model(method: str, folder: Path, tmp_path:
     assert not (exported / "config.json").exists(), "transformers knows no model with so few words"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trained", ["head", "lora", "biases"])
 def test_the_last_layer_has_the_label_words_alone(trained: str, folder: Path) -> None:
     shapes = Federation(experiment(folder, "bert", model={"trained": trained})).learner.model.parameters.shapes
@@ -101,11 +104,13 @@ def test_the_last_layer_has_the_label_words_alone(trained: str, folder: Path) ->
     assert not any("word_embeddings.weight" in name and "parametriz" not in name for name in shapes)
 
 
+@pytest.mark.ci
 def test_a_model_without_a_language_head_is_refused(folder: Path) -> None:
     with pytest.raises(SettingError, match="has no pretrained language-model head"):
         Federation(experiment(folder, "encoder"))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "message"),
     [
@@ -119,6 +124,7 @@ def test_errors_are_explained(model: dict[str, Any], message: str, folder: Path)
         Federation(experiment(folder, "bert", model=model))
 
 
+@pytest.mark.ci
 def test_each_precision_has_its_own_findings(folder: Path, gpu: torch.device) -> None:
     """A run after one with tf32 must not get that run's bits."""
     trials = []

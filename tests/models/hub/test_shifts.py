@@ -21,7 +21,7 @@ peft = pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 import transformers  # noqa: E402
 from peft_models import load_base  # noqa: E402
 
-pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")]
+pytestmark = [pytest.mark.needs("hub"), pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")]
 
 TOKENS = torch.randint(9, 21, (64, 16), generator=torch.Generator().manual_seed(0))
 PROMPT = {"prompt": "{text} w1 {gap}", "words": ["w2", "w3"]}
@@ -74,6 +74,7 @@ def test_shifts_of_size_one_move_the_last_hidden_state_by_its_deviation(folder, 
     assert torch.stack(squares).mean().sqrt() == pytest.approx(1, rel=0.3)
 
 
+@pytest.mark.release(unless=["llama", "16-bit"])
 @pytest.mark.parametrize(
     ("name", "data", "model"),
     [
@@ -107,6 +108,7 @@ def test_a_run_learns_and_is_replayed_resumed_and_exported_with_its_stored_units
     assert fedgen.replay(result.folder).confirmed
 
 
+@pytest.mark.release(unless=["with-biases-name"])
 @pytest.mark.parametrize("route", ["name", "object"])
 @pytest.mark.parametrize("name", ["llama", "gpt"], ids=["without-biases", "with-biases"])
 def test_both_exports_load_with_the_logits_of_the_run(folder, name, route, tmp_path):
@@ -128,6 +130,7 @@ def test_the_label_words_of_a_prompt_are_no_new_head(folder, name):
     assert {name.rpartition(".")[2] for name in trained} == {"shift"}
 
 
+@pytest.mark.release
 def test_a_name_and_an_object_get_the_same_units(folder):
     module = transformers.AutoModelForCausalLM.from_pretrained(folder / "llama")
     by_name, by_object = (Federation(build(folder, model)).experiment.model.trained for model in ("llama", module))
@@ -155,6 +158,7 @@ def test_the_calibrated_module_is_freed_before_the_run_loads_its_own(folder, mon
     assert not survivors
 
 
+@pytest.mark.release
 def test_the_head_of_a_classifier_object_is_trained_as_it_may_be_new(folder, tmp_path):
     module = transformers.AutoModelForSequenceClassification.from_pretrained(folder / "sentiment")
     result = fedgen.run(build(folder, module, TEXTS), tmp_path / "run")
@@ -163,6 +167,7 @@ def test_the_head_of_a_classifier_object_is_trained_as_it_may_be_new(folder, tmp
     assert fedgen.export(result.folder, tmp_path / "adapter", adapter=True).exists()  # which verifies the logits
 
 
+@pytest.mark.release
 def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
     pytest.importorskip("bitsandbytes", reason='pip install ".[quantisation]" runs this test')
     result = fedgen.run(build(folder, load_base(folder / "llama", "4-bit")), tmp_path / "run")
@@ -172,6 +177,7 @@ def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
     torch.testing.assert_close(compute_logits(adapted), compute_logits(result.model()), atol=0.1, rtol=0.05)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "is_trained_only"), [("llama", False), ("gpt", False), ("llama", True)])
 def test_a_run_starts_from_the_shifts_of_another(folder, name, is_trained_only, tmp_path):
     first = fedgen.run(build(folder, name, save_trained_only=is_trained_only), tmp_path / "first")
@@ -179,6 +185,7 @@ def test_a_run_starts_from_the_shifts_of_another(folder, name, is_trained_only, 
     assert second.initial_metrics["loss"] == pytest.approx(first.metrics["loss"], rel=1e-4)
 
 
+@pytest.mark.release
 def test_an_export_as_start_weights_is_refused_with_a_remedy_for_shifts(folder, tmp_path):
     """peft cannot merge the adapter into layers without biases."""
     result = fedgen.run(build(folder, "llama").replace(training={"optimizer": {"lr": 0.1}}), tmp_path / "run")

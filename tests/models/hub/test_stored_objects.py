@@ -15,7 +15,7 @@ pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
 import transformers
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 SCRIPT = """
 import json, sys
@@ -99,8 +99,7 @@ def test_a_run_without_the_new_keys_resumes_with_sgd_and_dropout(tmp_path):
     assert run(script, tmp_path / "new").sha256 != run(earlier, tmp_path / "whole", resume=True).sha256
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_stored_runs_resume_and_studies_get_seeds_with_the_earlier_defaults(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.chdir(save_language_models(tmp_path))
     (tmp_path / "script.py").write_text(SCRIPT)

@@ -11,7 +11,7 @@ from released_code import call, extract_code
 
 pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 SCRIPT = """
 import json, sys
@@ -60,8 +60,7 @@ print(json.dumps(report))
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 def test_stored_runs_resume_corrected_with_a_warning_and_keep_their_head(tmp_path, tmp_path_factory):
     (save_language_models(tmp_path) / "script.py").write_text(SCRIPT)
 

@@ -17,7 +17,7 @@ import datasets
 import peft
 import transformers as hf
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 TAGS = ("O", "B", "I")
 MASK = 3
@@ -54,6 +54,7 @@ def test_a_saved_tagger_takes_the_step_of_transformers(side, models, tmp_path):
     assert {"accuracy", "f1"} <= result.metrics.keys()
 
 
+@pytest.mark.release
 def test_a_tagger_of_peft_does_not_attend_to_padding(models, tmp_path):
     model = peft.get_peft_model(saved_tagger(models), peft.LoraConfig(task_type="TOKEN_CLS"))
     result = run(one_step(tagged(8), model), tmp_path / "run")
@@ -110,6 +111,7 @@ def test_masked_inputs_train_a_masked_language_model(as_object, models, tmp_path
     assert "perplexity" in result.metrics
 
 
+@pytest.mark.release
 def test_weights_with_the_head_of_a_language_model_keep_it_with_a_warning(models, tmp_path):
     ids, labels = (collated(tagged(8))[key] for key in ("input_ids", "labels"))
     model = {"name": str(models / "masked"), "loss": "token_cross_entropy"}
@@ -134,6 +136,7 @@ def merged(trained):
     return export(trained, trained.folder.parent / "merged")
 
 
+@pytest.mark.release
 def test_the_exports_load_with_the_auto_classes(trained, merged, tmp_path):
     batch = collated(tagged(4, seed=1))
     expected = trained.model()(**batch).logits

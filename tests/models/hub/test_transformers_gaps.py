@@ -18,7 +18,7 @@ pytest.importorskip("peft", reason='pip install ".[hub]" runs this test')
 import peft
 import transformers as hf
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 SIZES = {"vocab_size": 40, "hidden_size": 8, "num_hidden_layers": 1, "intermediate_size": 8, "pad_token_id": 0}
 HEADS = {"num_attention_heads": 2, "hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
@@ -124,6 +124,7 @@ def masked_model():
     return hf.BertForMaskedLM(hf.BertConfig(**SIZES, **HEADS))
 
 
+@pytest.mark.release
 def test_random_masks_are_refused_and_their_recipe_draws_them_in_each_step(tmp_path):
     with pytest.raises(SettingError, match=r"random masks.*compute_loss.*DataCollatorForTokenClassification"):
         run(one_step(Masked(), masked_model()), tmp_path / "refused")

@@ -47,6 +47,7 @@ def train_with_penalty(experiment):
     return federation.learner.trainer.train(block, extra_loss=penalty).rows, widths
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("trained", ["all", "lora"])
 @pytest.mark.parametrize("is_cosine", [False, True])
 def test_features_are_the_inputs_of_the_head(tiny, is_cosine, trained):
@@ -56,7 +57,7 @@ def test_features_are_the_inputs_of_the_head(tiny, is_cosine, trained):
     torch.testing.assert_close(model.features(row, x), model.module_at(row).features(x))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "engine", "width"),
     [
@@ -72,6 +73,7 @@ def test_all_engines_give_a_term_the_same_features(tiny, model, engine, width):
     torch.testing.assert_close(rows, expected)
 
 
+@pytest.mark.ci
 def test_weights_skip_a_cosine_head_for_other_classes(tiny, tmp_path):
     saved = Net(is_cosine=True, outputs=100).state_dict()
     save_file(saved, path := tmp_path / "start.safetensors")

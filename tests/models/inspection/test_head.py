@@ -61,7 +61,7 @@ def test_an_unknown_head_is_refused(tiny):
         Federation(tiny(model={"name": Net, "trained": "head", "head": "bodi"}))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_fedrep_keeps_the_head_of_a_custom_task(tiny, run_in):
     samples = [{"x": torch.eye(64)[index], "y": index % 10} for index in range(40)]
     training = {"method": "fedrep", "compute_loss": lambda model, batch: cross_entropy(model(batch["x"]), batch["y"])}

@@ -49,7 +49,7 @@ def test_a_custom_norm_or_an_activation_is_no_classifier(last, head):
     assert head_trace.find_used_last(net(last), lambda module: module(x)) == head
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, CustomNorm])
 def test_a_stored_run_keeps_its_head_and_warns(norm, tiny, run_in, monkeypatch):
     with monkeypatch.context() as patch:

@@ -35,6 +35,7 @@ def model_in(folder: Path) -> Tensor:
     return loaded[0].state["model"]
 
 
+@pytest.mark.ci
 def test_only_what_clients_and_peers_send_is_compressed(tiny: Tiny, run_in: Run) -> None:
     server = run_in(tiny(training={"compression": TOP}), "server")
     assert {(record.bytes.up, record.bytes.down) for record in server.records} == {(4 * TOP_BYTES, 4 * DENSE_BYTES)}
@@ -72,6 +73,7 @@ def test_the_default_consensus_step_is_small_if_peers_may_merge_more_often_than_
     assert Federation(asynchronous).experiment.gossip.consensus_step == 0.2
 
 
+@pytest.mark.ci
 def test_a_neighbour_that_missed_a_message_gets_the_next_one_uncompressed(tiny: Tiny, run_in: Run) -> None:
     first, second = run_in(tiny(training={"compression": TOP}, faults={"loss": 0.3}, **GOSSIP)).records
     lost = 24 - first.bytes.down // TOP_BYTES
@@ -101,6 +103,8 @@ def seen(registered: Callable[..., Any]) -> list[tuple[Context, Tensor]]:
     return Watching.seen
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["dba", "fang_trimmed_mean", "forged", "gradient_ascent", "label_flip"])
 @pytest.mark.parametrize("attack", sorted(registry.members("attack").keys() - {"none", "dissensus"}))
 def test_no_attack_sends_more_than_the_encoding_holds(attack: str, tiny: Tiny, run_in: Run, seen: list[Any]) -> None:
     result = run_in(
@@ -115,6 +119,7 @@ def test_no_attack_sends_more_than_the_encoding_holds(attack: str, tiny: Tiny, r
     assert result.records[0].bytes.up == 12 * TOP_BYTES
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("attack", "each"), [("sign_flip", False), ("alie", False), ("alie", True)])
 def test_a_byzantine_peer_changes_k_coordinates_per_message(
     attack: str, each: bool, tiny: Tiny, run_in: Run, seen: list[tuple[Context, Tensor]]
@@ -127,6 +132,7 @@ def test_a_byzantine_peer_changes_k_coordinates_per_message(
     assert changed.tolist() == [K, K]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", registry.members("rule"))
 def test_every_rule_takes_compressed_updates(rule: str, tiny: Tiny, run_in: Run) -> None:
     compression = COMPRESSORS[len(rule) % len(COMPRESSORS)]
@@ -136,6 +142,7 @@ def test_every_rule_takes_compressed_updates(rule: str, tiny: Tiny, run_in: Run)
     assert 0 < result.records[0].bytes.up < 8 * DENSE_BYTES / 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["shape", "round", "duplicate", "truncated", "garbled"])
 def test_a_forged_message_rejects_its_sender(kind: str, tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
     byzantine = {"attack": {"name": "forged", "kind": kind}, "clients": [2]}
@@ -159,7 +166,8 @@ class Transformer(torch.nn.Module):
 CNN, TRANSFORMER = {"name": "cnn", "channels": [8], "hidden": 32}, {"name": f"{__name__}:Transformer"}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["random_k-model2"])
 @pytest.mark.parametrize(
     ("name", "model"), [*((name, CNN) for name in COMPRESSORS), ("power_sgd", TRANSFORMER), ("top_k", TRANSFORMER)]
 )
@@ -197,6 +205,7 @@ class Wrong(Nonzero):
         return update
 
 
+@pytest.mark.ci
 def test_custom_messages_are_counted_by_their_length(tiny: Tiny, run_in: Run) -> None:
     Nonzero.lengths.clear()
     result = run_in(tiny(training={"compression": f"{__name__}:Nonzero"}))

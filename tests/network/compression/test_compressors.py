@@ -37,6 +37,7 @@ def passed(compressor: Compressor, update: Tensor, coding: Coding = CODING) -> t
     return compressor.decode(message, coding), len(message)
 
 
+@pytest.mark.ci
 @given(st.integers(1, 40), st.data())
 @settings(max_examples=100)
 def test_integers_survive_packing(bits: int, data: st.DataObject) -> None:
@@ -55,6 +56,7 @@ def test_packed_integers_follow_each_other_from_the_lowest_bit(bits: int) -> Non
             assert unpack(pack(values, bits), count, bits).tolist() == values.tolist()
 
 
+@pytest.mark.ci
 @given(st.integers(1, 300), st.floats(0.001, 1), st.booleans())
 @settings(max_examples=100)
 def test_top_k_keeps_the_largest_coordinates_and_counts_their_indices(size: int, fraction: float, ties: bool) -> None:
@@ -75,6 +77,7 @@ def test_random_k_keeps_k_coordinates_and_scales_them_without_feedback() -> None
     assert torch.equal(passed(RandomK(fraction=0.25), update)[0], 4 * decoded)
 
 
+@pytest.mark.ci
 @given(st.integers(1, 100), st.sampled_from([1, 2, 7, 127, 300]), st.integers(1, 64), st.booleans())
 @settings(max_examples=100)
 def test_qsgd_rounds_stochastically(size: int, levels: int, bucket: int, feedback: bool) -> None:
@@ -93,6 +96,7 @@ def test_qsgd_rounds_stochastically(size: int, levels: int, bucket: int, feedbac
     assert length == 4 * ceil(size / bucket) + ceil(size * ceil(log2(2 * levels + 1)) / 8)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("compressor", [Qsgd(levels=1, bucket=8), RandomK(fraction=0.5)], ids=str)
 def test_the_random_compressors_are_unbiased(compressor: Compressor) -> None:
     update = vector(8)

@@ -39,6 +39,7 @@ def test_distributions_have_the_quantiles_of_scipy(name: str, parameters: dict[s
     assert stats.kstest(devices_of(500, step_s={"name": name, **parameters}).step_s, expected.cdf).pvalue > 0.01
 
 
+@pytest.mark.ci
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 9), st.integers(1, 10)), min_size=1), st.integers(0, 25))
 @settings(max_examples=100)
 def test_windows_give_the_time_a_client_stays_online_and_when_clients_return(spans: list[Any], second: int) -> None:
@@ -174,6 +175,7 @@ def test_a_wait_for_the_first_window_is_named_and_can_be_skipped(tmp_path: Path)
     assert devices_of(trace=trace, trace_start_s=7205).online_s(0).tolist() == [np.inf, 0, 0]
 
 
+@pytest.mark.ci
 def test_a_stored_run_keeps_the_clock_of_its_trace(tiny: Any, run_in: Any, tmp_path: Path) -> None:
     tables = {"data": {"clients": 3}, "federation": {"cohort": 1}}
     trace = trace_of(tmp_path, 1_580_000_000)

@@ -46,6 +46,7 @@ def cohorts(folder: Path) -> list[list[int]]:
     return [sorted(event["clients"]) for event in read_lines(folder / "events.jsonl") if event["event"] == "admitted"]
 
 
+@pytest.mark.ci
 def test_clients_are_drawn_uniformly_or_in_proportion_to_their_size() -> None:
     rounds = [candidates_in(round, torch.arange(4), {}) for round in range(1500)]
     for selection, expected in ((BySize(), [0.1, 0.2, 0.3, 0.4]), (UniformSelection(), [0.25] * 4)):
@@ -53,6 +54,7 @@ def test_clients_are_drawn_uniformly_or_in_proportion_to_their_size() -> None:
         np.testing.assert_allclose(np.bincount(firsts) / 1500, expected, atol=0.035)
 
 
+@pytest.mark.ci
 def test_power_of_choice_trains_the_candidates_with_the_highest_loss(tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
     federation = {"selection": "power_of_choice", "rounds": 4, "cohort": 3}
     experiment = tiny(data={"partition": "dirichlet"}, federation=federation, aggregation={"weights": "equal"})
@@ -115,6 +117,7 @@ def by_loss(candidates: Candidates, count: int) -> Tensor:
     ]
 
 
+@pytest.mark.ci
 def test_a_function_selects_clients(tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
     experiment = tiny(federation={"selection": f"{__name__}:fastest"}, virtual_time={"step_s": "exponential"})
     run_in(experiment)
@@ -123,6 +126,7 @@ def test_a_function_selects_clients(tiny: Tiny, run_in: Run, tmp_path: Path) -> 
         run_in(tiny(federation={"selection": f"{__name__}:repeated"}), "repeated")
 
 
+@pytest.mark.ci
 def test_a_function_gets_no_losses_under_a_robust_rule(tiny: Tiny, run_in: Run) -> None:
     experiment = tiny(federation={"selection": f"{__name__}:by_loss"}, aggregation={"rule": "median", "f": 1})
     with pytest.raises(FedgenError, match="Byzantine clients could claim high losses"):
@@ -147,6 +151,7 @@ def test_conflicts_are_refused(selection: str, tables: dict[str, Any], reason: s
         check_federation(tiny(**tables).replace(federation={"selection": selection}))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("slow_s", [100, 11], ids=["too slow to answer", "too slow to answer and train"])
 def test_a_slow_candidate_makes_nobody_else_late(slow_s: int, tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
     trace = tmp_path / "devices.csv"

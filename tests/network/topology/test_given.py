@@ -58,6 +58,7 @@ def weighted(edges, kind=nx.Graph):
     return graph
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("topology", "gossip", "expected"),
     [
@@ -77,6 +78,7 @@ def test_peers_mix_as_the_user_says(topology, gossip, expected, run_in):
     np.testing.assert_allclose(mixing_of(run_in(marked(topology, **gossip))), expected, atol=1e-6)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["serial", "processes"])
 def test_a_function_gives_a_graph_or_a_matrix_for_each_round(backend, tmp_path):
     turns = [nx.star_graph(NAMES), MATRIX, nx.Graph([(0, 1)])]
@@ -87,6 +89,7 @@ def test_a_function_gives_a_graph_or_a_matrix_for_each_round(backend, tmp_path):
     np.testing.assert_allclose(mixing_of(resume(tmp_path / "run", rounds=3)), pair @ MATRIX @ STAR, atol=1e-6)
 
 
+@pytest.mark.ci
 def test_an_experiment_keeps_the_graph_that_it_was_given():
     graph = nx.star_graph(3)
     experiment = marked(graph)
@@ -95,6 +98,7 @@ def test_an_experiment_keeps_the_graph_that_it_was_given():
     np.testing.assert_allclose(Federation(experiment).network.matrix(0).toarray(), STAR)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("data", [True, ["weight"]])
 def test_a_file_is_matched_by_name_and_may_give_the_weights(data, tmp_path):
     nx.write_edgelist(nx.relabel_nodes(weighted(WEIGHTED), dict(enumerate(NAMES))), tmp_path / "graph.txt", data=data)
@@ -106,12 +110,14 @@ def test_a_file_is_matched_by_name_and_may_give_the_weights(data, tmp_path):
     np.testing.assert_allclose(earlier, OF_WEIGHTS[np.ix_(np.argsort(NAMES), np.argsort(NAMES))])
 
 
+@pytest.mark.ci
 def test_the_plain_average_counts_the_messages_that_arrive(run_in):
     mixing = mixing_of(run_in(marked("complete", mixing="average").replace(faults={"loss": 0.5})))
     assert (mixing == 0).any()
     np.testing.assert_allclose(mixing, (mixing > 0) / (mixing > 0).sum(1, keepdims=True), atol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("topology", "gossip", "words"),
     [
@@ -151,6 +157,7 @@ def test_a_note_says_what_differs_from_the_settings(topology, gossip, words):
     assert [words in note for note in notes] == ([True] if words else [])
 
 
+@pytest.mark.ci
 def test_a_note_names_a_numeric_node_that_is_no_client():
     names = ["40", "30", "20", "10"]
     (note,) = gossip_notes(Federation(marked(nx.cycle_graph([10, 20, 30, 41]), names=names)))
@@ -170,6 +177,7 @@ def test_a_later_round_cannot_connect_other_clients_than_it_names(names, later, 
         network.graph(1)
 
 
+@pytest.mark.ci
 def test_the_labels_of_a_data_frame_are_not_ignored():
     pandas = pytest.importorskip("pandas")
     np.testing.assert_allclose(Federation(marked(pandas.DataFrame(MATRIX))).network.matrix(0).toarray(), MATRIX)

@@ -53,6 +53,7 @@ def distances(network: GossipNetwork, rounds: int) -> Array:
     return np.array(measured)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mixing", MIXINGS)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_peers_agree_as_fast_as_the_second_eigenvalue_says(
@@ -79,7 +80,8 @@ def test_peers_agree_as_fast_as_the_second_eigenvalue_says(
     assert slope == pytest.approx(log(second), rel=0.05)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("redraw", [1, 3])
 @pytest.mark.parametrize("topology", ["k_regular", "small_world", "scale_free", "erdos_renyi"])
 def test_redrawn_graphs_agree_too(topology: str, redraw: int) -> None:
@@ -131,6 +133,7 @@ def test_push_and_pull_set_the_direction_of_edges(network: Callable[..., GossipN
     assert (pull.sum(1) == 4).all()
 
 
+@pytest.mark.ci
 @given(st.integers(2, 40), st.integers(0, 10_000))
 @settings(max_examples=100)
 def test_effective_neighbours_of_any_graph_are_those_of_its_eigenvalues(peers: int, seed: int) -> None:
@@ -144,6 +147,7 @@ def test_effective_neighbours_of_any_graph_are_those_of_its_eigenvalues(peers: i
     assert effective_neighbours(mixing) == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.ci
 def test_large_graphs_are_estimated(monkeypatch: pytest.MonkeyPatch, network: Callable[..., GossipNetwork]) -> None:
     mixing = network("scale_free", peers=300).matrix(0)
     monkeypatch.setattr("fedgen.network.topology.spectrum.EXACT", 300)
@@ -276,6 +280,7 @@ def test_time_varying_graphs_mix_as_the_product_of_their_matrices(
         assert effective_neighbours(changing.period_matrices()) == pytest.approx(1 / (1 - 0.9) / variance, rel=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ending", ["svg", "png"])
 def test_the_command_draws_and_describes_the_graph(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], ending: str

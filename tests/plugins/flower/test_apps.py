@@ -50,6 +50,7 @@ def arrays_of(result):
     return load_file(result.folder / "model.safetensors")
 
 
+@pytest.mark.ci
 def test_the_command_runs_a_folder_and_records_the_apps_metrics(app, tmp_path, capsys):
     out = tmp_path / "out"
     config = ["--run-config", 'num-server-rounds=3 fault="a b"', "-c", "solver.rate=1", "--stream"]
@@ -69,6 +70,7 @@ def test_the_command_runs_a_folder_and_records_the_apps_metrics(app, tmp_path, c
         assert reason in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_the_arrays_are_those_of_a_hand_driven_loop(app, run):
     toy = runpy.run_path(str(app / "copied_app.py"))
     config = {"num-server-rounds": 2, "solver.rate": 0.5, "noise": 0.0, "fraction": 1.0, "nodes": 2, "fault": ""}
@@ -97,6 +99,7 @@ def test_the_arrays_are_those_of_a_hand_driven_loop(app, run):
         np.testing.assert_allclose(arrays[name], array.numpy(), rtol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("app_settings", [{}, LEGACY])
 def test_a_seed_has_one_hash_serially_and_on_workers(run, app_settings):
     settings = {**app_settings, "byzantine.attack": "alie", "byzantine.clients": 1, "aggregation.rule": "median"}
@@ -110,6 +113,7 @@ def test_a_seed_has_one_hash_serially_and_on_workers(run, app_settings):
     assert "code" not in serial.records[0].metrics, "the status of a legacy reply is no metric"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("app_settings", [{}, LEGACY])
 def test_a_rule_stops_an_attack(run, app_settings):
     attacked = {**app_settings, "byzantine.attack": {"name": "sign_flip", "scale": 4.0}, "byzantine.clients": [4]}
@@ -128,12 +132,14 @@ class Counting(Rule):
         return Aggregation(rounds.expand(context.layout.size).clone(), memory={"rounds": rounds})
 
 
+@pytest.mark.ci
 def test_a_rule_keeps_its_memory_and_covers_statistics(run):
     result = run({"aggregation.rule": f"{__name__}:Counting", "byzantine.attack": "statistics", "byzantine.clients": 1})
     np.testing.assert_allclose(arrays_of(result)["w"], 1 + 2, rtol=1e-6)
     np.testing.assert_allclose(arrays_of(result)["norm.running_mean"], 2, rtol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("fault", "outcome"), [("error", "failed"), ("exception", "failed"), ("exit", "failed"), ("nan", "rejected")]
 )
@@ -144,12 +150,14 @@ def test_the_others_continue_without_a_faulty_client(run, fault, outcome, capsys
     assert capsys.readouterr().err.count('raise ValueError("no data")') == (fault == "exception")
 
 
+@pytest.mark.ci
 def test_a_round_with_too_few_replies_for_the_rule_is_skipped(run):
     result = run({"aggregation.rule": "krum", "aggregation.f": 1}, fraction=0.4)
     assert [record.skipped for record in result.records] == [True, True]
     assert not arrays_of(result)["w"].any()
 
 
+@pytest.mark.release
 def test_messages_that_threads_send_one_by_one_form_rounds(run):
     result = run(BY_HAND)
     assert [record.clients.admitted for record in result.records] == [5, 5]
@@ -157,17 +165,20 @@ def test_messages_that_threads_send_one_by_one_form_rounds(run):
     assert run(BY_HAND).sha256 == result.sha256
 
 
+@pytest.mark.ci
 def test_a_strategy_that_returns_no_arrays_does_not_save_the_initial_ones(run):
     result = run({"training.method.server_app": "copied_app:keeper"})
     assert arrays_of(result)["w"] == pytest.approx([0.5 * 1.02] * 2)
     assert "sent last" in (result.folder / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_numbers_in_a_config_record_are_metrics_if_a_reply_has_no_others(run):
     result = run(BY_HAND, fault="bytes")
     assert (result.rounds, result.metrics["train_AUC"]) == (2, 0.5)
 
 
+@pytest.mark.release
 def test_a_package_in_src_is_found_and_forgotten_after_the_run(app, run):
     (app / "src/copied_app").mkdir(parents=True)
     source = (
@@ -181,6 +192,7 @@ def test_a_package_in_src_is_found_and_forgotten_after_the_run(app, run):
     assert [run({"data.clients": nodes}).records[0].clients.admitted for nodes in (2, 3)] == [2, 3]
 
 
+@pytest.mark.ci
 def test_a_slow_server_app_is_not_taken_to_wait_for_nodes(run, monkeypatch):
     clock = count(step=10)  # ten seconds of computing between any two calls
     monkeypatch.setattr("fedgen.plugins.flower.server.grid.monotonic", lambda: next(clock))
@@ -189,6 +201,7 @@ def test_a_slow_server_app_is_not_taken_to_wait_for_nodes(run, monkeypatch):
     assert run(LEGACY).state == "completed"
 
 
+@pytest.mark.release
 def test_queries_are_rounds_whose_replies_decide_the_hash(run):
     survey = {"training.method.server_app": "copied_app:surveyor"}
     result = run(survey)
@@ -196,6 +209,18 @@ def test_queries_are_rounds_whose_replies_decide_the_hash(run):
     assert run({**survey, "data.clients": 3}).sha256 != result.sha256
 
 
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "settings0-config0-poisons training data",
+        "settings1-config1-privacy.epsilon.*does not control",
+        "settings2-config2-its ServerApp runs the rounds",
+        "settings11-config11-evaluate_every = 2 has no effect",
+        "settings12-config12-noise is the string '0.1,0.2'",
+        "settings13-config13-nodes is the string 'False'",
+        "settings14-config14-no key 'noice'.*'noise'",
+    ]
+)
 @pytest.mark.parametrize(
     ("settings", "config", "message"),
     [
@@ -246,6 +271,7 @@ def test_a_bad_folder_is_refused(app, file, old, new, message, capsys):
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("in_project", "in_config", "options", "note"),
     [
@@ -276,6 +302,7 @@ def test_a_script_gets_instructions_to_become_an_app(tmp_path, name, capsys):
     assert re.search("calls start_simulation.*ClientApp.*ServerApp.*pyproject.toml", capsys.readouterr().err)
 
 
+@pytest.mark.release
 def test_the_run_config_is_a_plain_dict(app, run):
     source = (app / "copied_app.py").read_text()
     for call in ("    partitions.append(", "    start(grid, context"):
@@ -294,6 +321,7 @@ torch.set_grad_enabled(False)
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("starts_early", [True, False])
 def test_clients_share_no_state_with_the_server_by_default(app, run, starts_early, monkeypatch):
     """A worker that replaces a dead one is forked late."""
@@ -305,6 +333,7 @@ def test_clients_share_no_state_with_the_server_by_default(app, run, starts_earl
     assert run({"runtime.backend": "auto", "training.method.server_app": "leaking:server"}).state == "completed"
 
 
+@pytest.mark.ci
 def test_a_package_named_src_hides_no_library(app, run):
     (app / "src").mkdir()
     (app / "src/tabnanny.py").write_text("raise ImportError")
@@ -314,6 +343,7 @@ def test_a_package_named_src_hides_no_library(app, run):
     assert result.state == "completed"
 
 
+@pytest.mark.ci
 def test_no_module_is_executed_that_the_app_does_not_import(app, run, tmp_path, monkeypatch):
     for package in ("own/unused/deeper", "installed", "installed-1.dist-info"):
         (tmp_path / "libraries" / package).mkdir(parents=True)
@@ -328,6 +358,7 @@ def test_no_module_is_executed_that_the_app_does_not_import(app, run, tmp_path, 
     assert not (tmp_path / "executed").exists()
 
 
+@pytest.mark.release
 def test_an_app_may_name_its_rounds_in_any_way(app, tmp_path, capsys):
     for file in (app / "pyproject.toml", app / "copied_app.py"):
         file.write_text(file.read_text().replace("num-server-rounds", "length"))
@@ -340,7 +371,7 @@ def test_an_app_may_name_its_rounds_in_any_way(app, tmp_path, capsys):
         assert ("no effect" in warned) == (start == 3)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_sweep_varies_the_run_config_and_the_nodes(app, tmp_path):
     varied = ["--run-config", "num-server-rounds=1,2", "--set", "data.clients=3,5", "--runs-at-once", "1"]
     assert main(["sweep", str(app), "--out", str(tmp_path / "study"), *varied, *QUIET]) == 0
@@ -348,7 +379,7 @@ def test_a_sweep_varies_the_run_config_and_the_nodes(app, tmp_path):
     assert accuracies == pytest.approx([0.5 * 1.01, 0.5 * 1.02, 0.75 * 1.01, 0.75 * 1.02])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_scores_the_apps_metric_and_lists_what_it_left_out(app, tmp_path, capsys):
     command = [
         "stress",
@@ -370,7 +401,7 @@ def test_a_stress_test_scores_the_apps_metric_and_lists_what_it_left_out(app, tm
         assert "poisons training data" in result["skipped"]["constrained_backdoor"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_takes_cohort_and_rounds_from_the_attack_free_run(app, tmp_path):
     for file in (app / "pyproject.toml", app / "copied_app.py"):
         file.write_text(

@@ -94,6 +94,7 @@ def experiment(app="modern", step=0.125, **tables):
     return fedgen.Experiment(**{name: base.get(name, {}) | tables.get(name, {}) for name in base | tables})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("app", ["modern", "legacy", "unnamed"])
 def test_updates_are_weighted_by_num_examples_and_state_is_kept(app, run_in):
     start, end = (
@@ -103,6 +104,7 @@ def test_updates_are_weighted_by_num_examples_and_state_is_kept(app, run_in):
     torch.testing.assert_close({name: value - expected for name, value in end.items()}, start)
 
 
+@pytest.mark.ci
 def test_an_app_object_gives_the_run_of_its_import_path(run_in):
     by_path = experiment()
     method = {"name": "flower", **by_path.training.method.params, "app": modern}
@@ -111,6 +113,7 @@ def test_an_app_object_gives_the_run_of_its_import_path(run_in):
     assert "does not mention" not in " ".join(result.warnings)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -133,15 +136,18 @@ def test_settings_that_cannot_reach_the_app_are_refused(arguments, message, run_
         run_in(experiment(**arguments))
 
 
+@pytest.mark.release
 def test_the_clock_ignores_the_partition_that_the_app_does_not_use(run_in):
     result = run_in(experiment(virtual_time={"deadline_s": 1.5}))
     assert [(record.simulated_s, record.clients.late) for record in result.records] == [(1, 0), (2, 0)]
 
 
+@pytest.mark.release
 def test_the_example_learns_under_attack(tmp_path):
     assert fedgen.run(ROOT / "examples/flower_client.toml", tmp_path / "run").metrics["accuracy"] > 0.8
 
 
+@pytest.mark.release
 def test_the_report_omits_the_partition_that_the_app_does_not_use(run_in):
     page = run_in(experiment(tracking={"report": True})).report.read_text()
     assert "Each client" in page
@@ -154,6 +160,7 @@ def line():
     return torch.utils.data.TensorDataset(x, x.sum(1))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("data", [{"dataset": f"{__name__}:line"}, {"dataset": [line(), line()]}])
 def test_a_partition_that_would_follow_from_the_data_is_not_refused(data, run_in):
     regression = experiment(data=data, model={"loss": "mean_squared_error"})
@@ -168,6 +175,7 @@ def half_frozen():
     return module
 
 
+@pytest.mark.release
 def test_an_app_that_changes_a_frozen_parameter_fails_the_run(run_in):
     with pytest.raises(fedgen.FedgenError, match=r"modern' changed the frozen parameter '1\.bias'"):
         run_in(experiment(model={"name": half_frozen}))
@@ -184,6 +192,7 @@ def with_buffer():
     return module
 
 
+@pytest.mark.release
 def test_partial_replies_errors_and_metrics_with_more_clients_than_samples(run_in):
     model = {"name": with_buffer, "loss": "mean_squared_error", "metrics": []}
     result = run_in(experiment("partial", data={"dataset": numbers, "clients": 70}, model=model))
@@ -192,6 +201,7 @@ def test_partial_replies_errors_and_metrics_with_more_clients_than_samples(run_i
     assert "the buffers centre are discarded" in (result.folder / "events.jsonl").read_text()
 
 
+@pytest.mark.release
 def test_notes_name_unread_keys_and_the_evaluation_that_is_not_run():
     unread = "".join(reversed("etar_daernu"))  # no loaded test module may mention it
     method = {"name": "flower", "app": f"{__name__}:legacy", "run_config": {"step": 1.0, "solver": {unread: 0.1}}}

@@ -123,6 +123,7 @@ class MemoryGrid(Grid):
     set_run = create_message = unused
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "words"), [("flower_app", ["accuracy"]), ("flower_ggeur", ["without", "after"])])
 def test_an_example_learns(
     name: str, words: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -175,6 +176,7 @@ def test_an_app_with_a_client_fn_may_reply_in_another_precision() -> None:
     assert result.train_metrics_clientapp[2]["round"] == result.evaluate_metrics_clientapp[2]["loss"] == 2
 
 
+@pytest.mark.ci
 def test_the_mean_is_fedavg() -> None:
     ours, theirs = (run_strategy(strategy, MemoryGrid(), 3) for strategy in (RuleStrategy(weights="samples"), FedAvg()))
     np.testing.assert_allclose(model(ours), model(theirs), rtol=1e-6)
@@ -205,6 +207,8 @@ def test_fltrust_requires_a_root_training_function() -> None:
         RuleStrategy("fltrust")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["cge", "foolsgold", "krum", "mean", "robust_lr"])
 @pytest.mark.parametrize(
     "rule", [name for name in registry.members("rule") if name not in ("bulyan", "learned_weights")]
 )

@@ -58,7 +58,7 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_new_kind_goes_from_the_file_to_generated_rows(table: Path) -> None:
     experiment = Experiment(
         data={"dataset": {"name": "table", "path": str(table / "table.csv")}, "clients": 2, "standardise": True},
@@ -91,6 +91,7 @@ def test_cells_of_a_new_kind_round_trip(table: Path, monkeypatch: pytest.MonkeyP
         cells_of(dataset.schema, features, target)
 
 
+@pytest.mark.ci
 def test_a_schema_declares_a_new_kind(table: Path) -> None:
     write(table, "own.toml", str(draft_schema(table / "table.csv")))
     assert 'stay = { type = "duration", range = ["0min", "5h00"] }' in (table / "own.toml").read_text()

@@ -102,6 +102,8 @@ def text_of(columns: Mapping[str, Cell], gaps: bool) -> str:
     return text.getvalue()
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["time spans-True", "identifiers-True", "accents-True"])
 @pytest.mark.filterwarnings("ignore:column 'crp' has '<5'")
 @pytest.mark.parametrize("gaps", [False, True])
 @pytest.mark.parametrize("name", COLUMNS)

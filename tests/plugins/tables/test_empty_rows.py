@@ -71,6 +71,7 @@ def tokens(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(data=data, model={"name": f"{__name__}:Bag"}, federation={"cohort": 2}), folder / "tokens")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("lines", "rows"),
     [
@@ -93,6 +94,7 @@ def test_every_row_of_a_table_has_its_prediction(
     np.testing.assert_array_equal(found.probabilities, expected.probabilities)
 
 
+@pytest.mark.ci
 def test_a_row_that_cannot_be_predicted_is_named_or_skipped(strict: Result, tmp_path: Path) -> None:
     (tmp_path / "new.csv").write_text("age;weight\n50;70\n;\n44;71\n\n45;70\n")
     with pytest.raises(SettingError, match=r"new\.csv, line 3 and 1 more.*'age'"):
@@ -100,6 +102,7 @@ def test_a_row_that_cannot_be_predicted_is_named_or_skipped(strict: Result, tmp_
     assert [bool(label) for label in strict.predict(tmp_path / "new.csv", skip=True).labels] == [1, 0, 1, 0, 1]
 
 
+@pytest.mark.ci
 def test_a_wrong_number_leaves_the_others_as_they_are(filling: Result, tmp_path: Path) -> None:
     """Also beside decimal commas and units, and where a row has nothing but marks."""
     (tmp_path / "right.csv").write_text("age;weight\n50;70,5\n44;71,5\n")
@@ -113,12 +116,14 @@ def test_a_wrong_number_leaves_the_others_as_they_are(filling: Result, tmp_path:
         assert not found.labels[1]
 
 
+@pytest.mark.ci
 def test_parquet_keeps_rows_without_cells(filling: Result, tmp_path: Path) -> None:
     arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     parquet.write_table(arrow.table({"age": [50, None, 44], "weight": [70, None, 71]}), tmp_path / "new.parquet")
     assert all(filling.predict(tmp_path / "new.parquet").labels)
 
 
+@pytest.mark.ci
 @given(
     st.lists(st.sampled_from(["1;2", "3;", ";", '"";""', ""]), min_size=3, max_size=60),
     st.integers(20, 60),
@@ -141,6 +146,7 @@ def test_a_training_file_has_no_empty_samples(folder: Path, tmp_path: Path) -> N
     assert len(read_labelled(preparation, tmp_path / "own.csv", tmp_path).x) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "content", "line"),
     [
@@ -159,6 +165,7 @@ def test_a_text_without_words_is_named_or_skipped(
     assert [bool(label) for label in tokens.predict(tmp_path / name, skip=True).labels] == [True, False, True]
 
 
+@pytest.mark.release
 def test_samples_in_memory_keep_their_places_too(tokens: Result, strict: Result, tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="data, line 2: the text is empty"):
         tokens.predict(["a good day", " "])
@@ -170,6 +177,7 @@ def test_samples_in_memory_keep_their_places_too(tokens: Result, strict: Result,
     assert len(strict.predict([{"age": 50, "weight": 70}, {"age": None}], skip=True)) == 2
 
 
+@pytest.mark.ci
 def test_invalid_numbers_are_named_or_skipped(tiny: Tiny, tmp_path: Path) -> None:
     generator = np.random.default_rng(0)
     x = generator.normal(size=(40, 3)).astype(np.float32)

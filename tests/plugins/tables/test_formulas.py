@@ -25,6 +25,7 @@ def plain(text: str, cells: dict[str, float]) -> float:
     return float(eval(text.replace("`price per day`", "price"), {**cells, "price": cells["price per day"]}))
 
 
+@pytest.mark.ci
 @given(texts(), st.tuples(NUMBERS, NUMBERS, NUMBERS))
 @settings(max_examples=100)
 def test_a_formula_gives_what_python_does_however_it_is_written(text: str, numbers: tuple[float, ...]) -> None:
@@ -39,6 +40,7 @@ def test_a_formula_gives_what_python_does_however_it_is_written(text: str, numbe
         assert np.allclose(same(arrays), plain(text, cells), rtol=1e-9, atol=1e-6)
 
 
+@pytest.mark.ci
 @given(texts(), st.lists(st.tuples(NUMBERS, NUMBERS), min_size=3, max_size=3), st.sampled_from([0, 0.3, 0.7, 1]))
 @settings(max_examples=100)
 def test_no_number_lies_beyond_the_bounds(text: str, ends: list[tuple[float, float]], part: float) -> None:

@@ -4,6 +4,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ def written(number: float, marks: tuple[str, str], places: int = 2) -> str:
     return f"{number:,.{places}f}".translate(str.maketrans({".": decimal, ",": group}))
 
 
+@pytest.mark.ci
 @given(st.lists(FRACTIONS, min_size=1, max_size=20), st.sampled_from(MARKS), st.sampled_from(["", " kg", "%", "CHF"]))
 @settings(max_examples=100)
 def test_number_formats_of_all_countries_give_the_same_numbers(
@@ -35,6 +37,7 @@ def test_number_formats_of_all_countries_give_the_same_numbers(
     assert [float(readings[cell]) for cell in cells] == numbers
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 10**6), min_size=2, max_size=20), st.sampled_from(MARKS[1:3] + MARKS[5:]))
 @settings(max_examples=100)
 def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], marks: tuple[str, str]) -> None:
@@ -55,6 +58,7 @@ def digits_of(cell: str) -> str:
     return re.sub(r"\D", "", cell).strip("0")
 
 
+@pytest.mark.ci
 @given(st.lists(CELLS, min_size=1, max_size=5))
 @settings(max_examples=100)
 def test_any_column_is_parsed_or_left_unchanged(cells: list[str]) -> None:

@@ -44,6 +44,7 @@ def test_a_draft_is_separate_from_its_remarks(table: Path, capsys: pytest.Captur
     assert "column " not in printed.out
 
 
+@pytest.mark.ci
 def test_warnings_come_before_the_draft(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The worst first; each remark ends with what answers it."""
     rows = [
@@ -71,6 +72,7 @@ ANSWERS = {
 }
 
 
+@pytest.mark.ci
 def test_every_run_explains_its_file(table: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write(
         tmp_path,
@@ -92,6 +94,7 @@ def test_every_run_explains_its_file(table: Path, tmp_path: Path, capsys: pytest
     assert "heart 40 %, lung 40 %, day 20 %" in report
 
 
+@pytest.mark.release
 def test_another_file_with_the_same_samples_is_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A line of totals, which is left out, also where it has come into a file since."""
     rows = ["age,days,ill", *(f"{20 + row * 7 % 60},{1 + row * row % 11},{'ny'[row % 2]}" for row in range(60))]
@@ -114,6 +117,7 @@ def test_another_file_with_the_same_samples_is_explained(tmp_path: Path, capsys:
     assert ["line 62" in each for each in outputs] == [False, False, False, True, True]
 
 
+@pytest.mark.ci
 def test_an_accuracy_is_shown_beside_the_majority_baseline(table: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Nine of ten rows are said to be well."""
     rows = [f"{30 + row % 40},{row * 1000},{'ill' if row % 10 == 0 else 'well'}" for row in range(200)]

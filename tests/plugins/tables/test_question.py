@@ -50,7 +50,7 @@ def rows() -> dict[str, np.ndarray[Any, Any]]:
     return {name: np.array([row[name] for row in table]) for name in table[0]}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_answers_match_the_pooled_table(tmp_path: Path) -> None:
     table = rows()
     age, pressure = (table[name].astype(float) for name in ("age", "pressure"))
@@ -75,6 +75,7 @@ def test_answers_match_the_pooled_table(tmp_path: Path) -> None:
         assert counted["heart"] == np.count_nonzero(expected == "heart")
 
 
+@pytest.mark.ci
 def test_small_groups_are_withheld(tmp_path: Path) -> None:
     lines = answer(tmp_path, ask="count", smallest=50)
     _, by_hospital = np.unique(rows()["hospital"], return_counts=True)
@@ -82,6 +83,7 @@ def test_small_groups_are_withheld(tmp_path: Path) -> None:
     assert [line[1] for line in lines[1:]] == [int(n) if n >= 50 else "under 50" for n in by_hospital]
 
 
+@pytest.mark.ci
 def test_noise_is_in_the_ledger(tmp_path: Path) -> None:
     lines = answer(tmp_path, ask="mean", columns=["age"], epsilon=2.0)
     age = rows()["age"].astype(float)
@@ -92,6 +94,7 @@ def test_noise_is_in_the_ledger(tmp_path: Path) -> None:
     assert spent["epsilon"]["sample"] == pytest.approx(2.0, rel=0.01)
 
 
+@pytest.mark.ci
 def test_a_participant_sets_the_minimum_group_size(tmp_path: Path) -> None:
     (tmp_path / "test.csv").write_text(PATIENTS.read_text())
     table = {"name": "table", "path": str(tmp_path / "test.csv")}

@@ -1,10 +1,9 @@
 """Exports and drafted schemas name no category of fewer than five rows, and earlier runs keep their features."""
 
 import json
-import subprocess
-import sys
 import warnings
 
+import forked
 import pytest
 
 import fedgen
@@ -99,6 +98,7 @@ def test_a_draft_names_no_rare_value_and_reads_its_table(tmp_path):
     assert load(table, schema=str(schema))["diagnosis"] == ("cold", "flu", "gout", "other")
 
 
+@pytest.mark.ci
 def test_an_export_names_no_rare_value_and_predicts_its_rows(tmp_path):
     table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
     run, out = train(table, tmp_path / "run"), tmp_path / "export"
@@ -119,6 +119,7 @@ def test_an_export_names_no_rare_value_and_predicts_its_rows(tmp_path):
     assert categories_of(train(larger, tmp_path / "next", out)) == ["cold", "flu", "gout", "other"]
 
 
+@pytest.mark.ci
 def test_an_earlier_run_and_its_successors_keep_their_features_and_warn(tmp_path):
     table = write(tmp_path / "a.csv", diagnosis=DIAGNOSES)
     earlier = train(table, tmp_path / "earlier", reading=6)
@@ -213,13 +214,16 @@ def test_sites_refuse_another_coding_under_the_weights_of_a_run_that_counted_no_
         read_labelled(offer.reading, write(tmp_path / "b.csv", diagnosis=["grippe", "cold"] * 50), tmp_path)
 
 
+@pytest.mark.release
 def test_the_command_prints_the_warning_without_a_place_in_the_source(tmp_path):
     run = train(write(tmp_path / "a.csv", diagnosis=DIAGNOSES), tmp_path / "run", reading=6)
-    command = [sys.executable, "-m", "fedgen.server", "export", run, "--out", tmp_path / "export"]
-    (line,) = subprocess.run(command, capture_output=True, text=True, check=True).stderr.splitlines()
+    done = forked.command(tmp_path, "export", run, "--out", "export")
+    assert done.returncode == 0, done.stderr
+    (line,) = done.stderr.splitlines()
     assert line.startswith("warning: the export names rare categories of 'diagnosis'")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("reading", "rare"), [(8, []), (7, ["yaws", "zoster"])])
 def test_an_encoded_table_is_merged_and_exported_like_a_plain_one(reading, rare, tmp_path):
     path = write(tmp_path / "a.csv", diagnosis=DIAGNOSES, ward=["day", "night"] * 50)

@@ -31,6 +31,7 @@ def births(tiny, tmp_path):
     return tiny(data={"dataset": {"name": "table", "path": str(tmp_path / "table.csv")}, "clients": 4})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_recorded_day", [True, False])
 def test_a_stored_run_reads_its_table_as_on_its_first_day(births, has_recorded_day, tmp_path):
     whole = fedgen.run(births, tmp_path / "whole")
@@ -45,7 +46,7 @@ def test_a_stored_run_reads_its_table_as_on_its_first_day(births, has_recorded_d
         assert fedgen.run(births, tmp_path / "later").sha256 != whole.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_later_runs_of_a_study_read_its_table_as_the_first_did(births, tmp_path):
     fedgen.sweep(births, out=tmp_path / "study", seeds=1)
     with reading_on("2031-06-15"):

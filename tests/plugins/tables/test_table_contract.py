@@ -78,6 +78,7 @@ CONDITIONS = st.one_of(
 SEVERAL = st.lists(CONDITIONS, min_size=1, max_size=2).map(tuple)
 
 
+@pytest.mark.ci
 @given(st.builds(Implication, SEVERAL, st.one_of(st.just(()), SEVERAL)))
 @settings(max_examples=100)
 def test_every_rule_round_trips_through_its_text(rule: Implication) -> None:

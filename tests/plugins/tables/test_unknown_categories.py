@@ -51,6 +51,7 @@ def predict(request, home):
     return partial(fedgen.predict, home / request.param)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("cell", ["Current", "currnet", "NEVER", "formerr"])
 def test_a_near_spelling_is_refused(predict, cell):
     with pytest.raises(ValueError, match=f"'{cell}'.*did you mean"):

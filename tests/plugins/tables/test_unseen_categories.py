@@ -26,6 +26,8 @@ def checked(folder: Path, unseen: list[str], standardise: bool) -> None:
     assert run(experiment, folder / f"run-{unseen.count('north')}").state == "completed"
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("standardise", [False, True])
 @pytest.mark.parametrize(("cell", "words"), [("", "empty"), ("east", "'east'")])
 def test_many_such_rows_are_refused(cell: str, words: str, standardise: bool, tmp_path: Path) -> None:

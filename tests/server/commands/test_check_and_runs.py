@@ -13,6 +13,7 @@ from fedgen.settings.experiment import Experiment
 SMALL = '[data]\nclients = 6\n[model]\nname = "logistic"\n[federation]\nrounds = 2\n'
 
 
+@pytest.mark.ci
 def test_a_check_prints_every_setting_and_runs_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "small.toml"
     file.write_text(SMALL)
@@ -26,6 +27,7 @@ def test_a_check_prints_every_setting_and_runs_nothing(tmp_path: Path, capsys: p
     assert main(["run", str(again), "--check"]) == 2
 
 
+@pytest.mark.ci
 def test_runs_are_listed_the_best_first(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name, rate in {"a": 1e-9, "b": 0.5, "c": 0.01}.items():
         experiment = Experiment(

@@ -11,6 +11,7 @@ from fedgen.server.commands import starters as parts
 from fedgen.server.commands.listing import listing
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [None, "rule", "gan_networks"])
 def test_listing_needs_no_torch(kind: str | None) -> None:
     program = (
@@ -21,6 +22,7 @@ def test_listing_needs_no_torch(kind: str | None) -> None:
     assert done.stdout == f"{listing(kind)}\nFalse\n"
 
 
+@pytest.mark.ci
 def test_a_component_missing_from_the_stored_list_is_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = parts.STORED.read_text().splitlines(keepends=True)
     stale = tmp_path / "parts.txt"

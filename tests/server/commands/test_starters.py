@@ -27,6 +27,7 @@ LEARNED = {
 """{purpose: (metric, what it passes)}; chance is .1."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("purpose", STARTERS)
 def test_a_file_is_written_with_its_keys_explained(purpose: str, tmp_path: Path) -> None:
     path = tmp_path / "made.toml"
@@ -46,13 +47,13 @@ PRETRAINED = ("text", "chat", "pictures")
 def marks_of(purpose: str) -> list[pytest.MarkDecorator]:
     missing = find_spec("transformers") is None
     needs_hub = [
-        pytest.mark.transformers,
+        pytest.mark.needs("hub"),
         pytest.mark.skipif(missing, reason='pip install ".[hub]" runs this test'),
     ]
-    return [*([pytest.mark.slow] if purpose in SLOW else []), *(needs_hub if purpose in PRETRAINED else [])]
+    return [*([pytest.mark.release] if purpose in SLOW else []), *(needs_hub if purpose in PRETRAINED else [])]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("purpose", [pytest.param(name, marks=marks_of(name)) for name in STARTERS])
 def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:
     path = tmp_path / "made.toml"

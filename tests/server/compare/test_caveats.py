@@ -70,7 +70,7 @@ def test_a_long_name_is_not_cut():
     assert f"{name} &" in as_paper_table(table_of(with_settings(runs)))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_auto_keeps_its_name_and_the_frame_has_the_rows_of_the_csv_file(tmp_path, monkeypatch, empty_pdfs):
     pytest.importorskip("pandas")
     play_here(monkeypatch)
@@ -89,7 +89,7 @@ def test_auto_keeps_its_name_and_the_frame_has_the_rows_of_the_csv_file(tmp_path
     assert set(frame["method_name"]) == {"FedAvg", "FedProx"}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_marks_early_stops(tiny, tmp_path, monkeypatch, empty_pdfs):
     play_here(monkeypatch)
     monkeypatch.setattr(fedgen.Study, "write", lambda study: None)  # plots take seconds

@@ -33,6 +33,7 @@ def runs(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFacto
     }
 
 
+@pytest.mark.release
 def test_compare_tabulates_the_cost_of_a_target(runs: Runs, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder, results = runs
     assert main(["compare", str(folder), "--target", "0.7", "--out", str(tmp_path)]) == 0
@@ -58,6 +59,7 @@ def test_compare_tabulates_the_cost_of_a_target(runs: Runs, tmp_path: Path, caps
     assert drawn == {"accuracy", "accuracy-by-upload", "accuracy-by-bytes", "accuracy-by-time"}
 
 
+@pytest.mark.ci
 def test_a_curve_has_the_mean_cost_of_its_seeds(runs: Runs) -> None:
     folder, results = runs
     curve = curve_of(read_runs([folder / "dense-0", folder / "dense-1"]), "loss")
@@ -68,6 +70,7 @@ def test_a_curve_has_the_mean_cost_of_its_seeds(runs: Runs) -> None:
     assert curve.costs["time"].tolist() == pytest.approx(seconds)
 
 
+@pytest.mark.ci
 def test_a_report_draws_any_metric_against_a_cost(runs: Runs) -> None:
     folder = runs[0] / "dense-0"
     assert main(["report", str(folder)]) == 0
@@ -79,6 +82,7 @@ def test_a_report_draws_any_metric_against_a_cost(runs: Runs) -> None:
     assert ">41.6 kB<" in page
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", ["compare", "report"])
 @pytest.mark.parametrize(
     ("options", "message"),

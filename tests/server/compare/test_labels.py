@@ -34,7 +34,8 @@ KINDS: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind: str) -> None:
+def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind: str, monkeypatch) -> None:
+    monkeypatch.setattr("fedgen.server.drawing.plot.wrap_name", lambda name, width: [name])  # one text for each name
     values = KINDS[kind]
     several = [run_of(place, {"extra": value}) for place, value in enumerate(values)]
     table = table_of(with_settings(several))
@@ -42,13 +43,13 @@ def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind:
     assert len({*(row.labels[0] for row in table.rows)}) == len(values)
     assert {row.estimates["accuracy"].mean for row in table.rows} == {place / 100 for place in range(len(values))}
     [drawn] = figures(table, [("training.extra",)])
-    legend = " ".join(texts(drawn.canvas, "start"))  # in which a long name has several lines
-    assert len({name.strip() for name in legend.split("extra ")[1:]}) == len(values)
+    assert len(set(texts(drawn.canvas, "start"))) == len(values)
     choice = choice_of(with_settings(several), "validation_accuracy", ["training.extra"])
     assert [run.folder for run in choice.runs] == [several[-1].folder]
     assert len(choice.others) == len(values) - 1
 
 
+@pytest.mark.ci
 @given(
     st.lists(
         st.floats(allow_nan=False, allow_subnormal=False)
@@ -99,7 +100,7 @@ def test_common_settings_have_all_their_digits() -> None:
     assert common_settings([{"training": {"lr": 0.0030001}}]) == "training.lr = 0.0030001"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_long_values_fit_into_the_name_of_a_file(tmp_path: Path) -> None:
     runs = [
         run_of(place, {"a": place % 2, "b": place // 2 % 2, "clients": [*range(100 + place // 4)]})

@@ -65,6 +65,7 @@ def test_runs_are_sorted_by_a_metric_that_they_have(tmp_path: Path) -> None:
         list_runs(tmp_path, "honest_cosine")
 
 
+@pytest.mark.ci
 def test_a_character_that_the_terminal_lacks_is_replaced(tmp_path: Path) -> None:
     begun(tmp_path / "a", {"state": "completed"})
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}

@@ -63,7 +63,7 @@ def study(
     return sweep(experiment, out=folder, grid={ALPHA: [*alphas]}, zip=cases, seeds=seeds)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_labels_stand_for_their_settings_and_the_best_of_each_condition_is_bold(first: Study) -> None:
     table = first.table()
     assert [*table.names.values()] == ["label", "alpha"]
@@ -79,7 +79,6 @@ def test_labels_stand_for_their_settings_and_the_best_of_each_condition_is_bold(
         assert {*bold} == {f"{100 * max(means):.2f}"}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seeds", [2, 3, 10])
 @pytest.mark.parametrize("p_value", [0.049, 0.051])
 def test_the_dagger_appears_at_the_significance_level(p_value, seeds):
@@ -113,7 +112,7 @@ def test_a_dagger_marks_values_that_the_paired_test_of_scipy_cannot_distinguish_
     assert "Significance could not be tested" in as_paper_table(table_of(with_settings(one_seed)))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_changed_labels_rerun_nothing(first: Study) -> None:
     runs = {run.folder for run in first.runs}
     again = study(first.folder, cases={**CASES, "experiment.label": ["a", "b", "c"]})
@@ -121,7 +120,7 @@ def test_changed_labels_rerun_nothing(first: Study) -> None:
     assert {label for row in again.table().rows for label in row.labels} == {"0.1", "100", "a", "b", "c"}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_figures_are_as_wide_as_a_column_with_fonts_that_journals_accept(first: Study) -> None:
     found = {path.stem: path for path in (first.folder / "figures").glob("*.pdf")}
     assert found.keys() == {"accuracy-map-1", "accuracy-curves-1-alpha-0.1", "accuracy-curves-2-alpha-100"}
@@ -135,7 +134,7 @@ def test_figures_are_as_wide_as_a_column_with_fonts_that_journals_accept(first: 
         assert not {COLOURS["paper"], COLOURS["muted"]} & {*re.findall(r"#\w{6}", svg)}  # no background, black words
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_extended_study_equals_one_that_began_with_all_rounds(tmp_path: Path) -> None:
     """Also where some runs had their last rounds in an earlier command than others."""
     one = {"alphas": (1.0,)}
@@ -158,7 +157,7 @@ def test_methods_have_their_published_names() -> None:
     assert value_name("training.method", "sgd", {"federation": {"mode": "gossip"}}) == "local SGD"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_tables_show_only_the_runs_of_the_current_sweep(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Earlier runs are in no table or picture, but on the page, and one line says how to see them."""
     cases = {name: [values[0], values[2]] for name, values in CASES.items()}
@@ -185,7 +184,7 @@ def test_a_caption_says_what_was_chosen_and_a_comment_what_was_not_compared() ->
     assert "compared by" not in below
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_rules_are_compared_under_each_attack_and_the_worst_of_them() -> None:
     """clients and f change together: they are one condition, and on an axis with another setting no cell is empty."""
     runs = [

@@ -150,7 +150,7 @@ def test_a_repeat_with_another_result_is_shown(change, told):
     assert ("another result" in as_paper_table(table)) == bool(told)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_parameter_that_only_some_components_have_can_be_a_side(tiny, tmp_path):
     graphs = product(["k_regular", "small_world"], [2, 4])
     cases = [{"gossip.topology": "ring"}, *({"gossip.topology": a, "gossip.topology.degree": b} for a, b in graphs)]

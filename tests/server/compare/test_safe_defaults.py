@@ -29,6 +29,7 @@ def test_a_row_with_a_failed_seed_has_no_mean(folder, state, has_mean):
     assert (curve_of(runs, "accuracy") is not None) == has_mean
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["paper.tex", "table.csv", "runs.csv", "figures/loss-curves-1.pdf"])
 def test_no_command_replaces_a_file_of_the_user(folder, tiny, tmp_path, name):
     out = tmp_path / "paper"
@@ -53,6 +54,7 @@ def test_a_single_file_is_replaced_only_if_fedgen_wrote_it(folder, tmp_path, suf
     assert out.read_text() == text
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "settings",
     [
@@ -78,6 +80,7 @@ def test_a_stretched_run_is_not_taken_for_a_new_one(tiny, tmp_path, settings):
     assert earlier_rounds() == [[2], None]
 
 
+@pytest.mark.ci
 def test_a_run_under_another_schedule_gets_more_rounds_and_repeats_a_new_one(tiny, tmp_path):
     short = tiny(training={"schedule": lambda round: 0.9**round}, federation={"rounds": 2})
     long = short.replace(federation={"rounds": 4})

@@ -29,6 +29,7 @@ def in_this_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.ci
 def test_runs_that_read_other_values_are_no_repeats(tiny, tmp_path, monkeypatch):
     for number, scale in enumerate((0.5, 0.5, 5.0)):
         monkeypatch.setitem(OPTIONS, "scale", scale)
@@ -38,6 +39,7 @@ def test_runs_that_read_other_values_are_no_repeats(tiny, tmp_path, monkeypatch)
     assert any("different code" in remark and "OPTIONS['scale']" in remark for remark in remarks(table))
 
 
+@pytest.mark.ci
 def test_every_form_of_a_table_has_an_automatic_cohort_that_differs():
     experiment = Experiment(model="logistic", federation={"rounds": 1}, training={"steps": 1})
     table = sweep(experiment, out="study", grid={"data.clients": [10, 50]}).table()
@@ -47,18 +49,21 @@ def test_every_form_of_a_table_has_an_automatic_cohort_that_differs():
         assert [float(row["federation.cohort"]) for row in csv.DictReader(text.splitlines())] == [1.0, 0.1]
 
 
+@pytest.mark.ci
 def test_a_table_shows_the_rate_that_another_optimiser_brings(tiny):
     grid = {"training.optimizer": ["sgd", "adam"]}
     table = sweep(tiny(training={"optimizer": {"lr": 0.3}}), out="study", grid=grid).table()
     assert [row.labels for row in table.rows] == [["sgd", "0.3"], ["adam", "0.001"]]
 
 
+@pytest.mark.ci
 def test_studies_keep_the_labels_of_their_experiments(tiny, tmp_path):
     for label, steps in (("short", 1), ("first name", 2), ("long", 2)):
         sweep(tiny(experiment={"label": label}, training={"steps": steps}), out=f"runs/{steps}")
     assert [row.labels for row in table_of(read_runs([tmp_path / "runs"])).rows] == [["short"], ["long"]]
 
 
+@pytest.mark.ci
 def test_the_zero_f_of_an_earlier_rule_auto_splits_no_row(tiny, tmp_path):
     for seed in (0, 1):
         run(tiny(experiment={"seed": seed}, federation={"cohort": 12}, aggregation={"rule": "auto"}), f"runs/{seed}")
@@ -70,6 +75,7 @@ def test_the_zero_f_of_an_earlier_rule_auto_splits_no_row(tiny, tmp_path):
     assert len(table_of(read_runs([tmp_path / "runs"])).rows) == 1
 
 
+@pytest.mark.ci
 def test_the_parts_of_a_job_array_are_compared_as_their_study(tmp_path):
     (tmp_path / "study.toml").write_text(
         'data.clients = 4\nmodel.name = "logistic"\nfederation.rounds = 1\ntracking.report = false\n[sweep]\n'
@@ -81,6 +87,7 @@ def test_the_parts_of_a_job_array_are_compared_as_their_study(tmp_path):
     assert (tmp_path / "parts.csv").read_text() == FORMATS[".csv"](sweep("study.toml", out="whole").table())
 
 
+@pytest.mark.ci
 def test_the_mean_of_the_last_evaluations_ignores_where_a_run_was_continued(tiny, tmp_path):
     alone = run(tiny(federation={"rounds": 5, "evaluate_every": 2}), "alone")
     expected = fmean(alone.records[round].metrics["loss"] for round in (1, 3, 4))
@@ -93,6 +100,7 @@ def test_the_mean_of_the_last_evaluations_ignores_where_a_run_was_continued(tiny
         table_of(table.runs, ["last_4_loss"])
 
 
+@pytest.mark.ci
 def test_a_study_writes_the_mean_of_the_last_evaluations(tiny, tmp_path, monkeypatch):
     monkeypatch.undo()
     play_here(monkeypatch)
@@ -105,6 +113,7 @@ def test_a_study_writes_the_mean_of_the_last_evaluations(tiny, tmp_path, monkeyp
     assert not (tmp_path / "short").exists()
 
 
+@pytest.mark.ci
 def test_the_chosen_round_is_not_the_end_of_a_shorter_plan(tiny, tmp_path):
     attack = {"clients": 4, "attack": {"name": "sign_flip", "scale": 20.0}, "start": 2}
     short = tiny(federation={"evaluate_every": 5, "cohort": 12}, byzantine=attack)
@@ -114,6 +123,7 @@ def test_the_chosen_round_is_not_the_end_of_a_shorter_plan(tiny, tmp_path):
     assert continued.chosen("accuracy") == alone.chosen("accuracy")
 
 
+@pytest.mark.ci
 def test_runs_whose_other_samples_differ_are_no_repeats(tiny, tmp_path):
     for name in ("a", "b"):
         file = run(tiny(), f"runs/{name}").folder / "environment.json"

@@ -98,7 +98,7 @@ def test_an_environment_variable_that_names_something_missing_is_a_problem(
     assert (finding.state, told in finding.value, bool(finding.fix)) == ("problem", True, True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("named", [False, True], ids=["at home", "named"])
 def test_the_advised_command_makes_a_token(named: bool, healthy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No folder ~/.ray is there yet."""

@@ -36,8 +36,8 @@ def test_without_a_gpu_it_says_so_and_exits_2(capsys: Output) -> None:
     assert "no GPU" in capsys.readouterr().err
 
 
-@pytest.mark.slow
-@pytest.mark.short(method="flag")
+@pytest.mark.ci
+@pytest.mark.release(unless=["flag"])
 @pytest.mark.parametrize("method", CASES)
 def test_a_sound_gpu_passes_and_one_that_does_not_learn_would_not(
     method: str, monkeypatch: pytest.MonkeyPatch, capsys: Output, tmp_path: Path
@@ -71,7 +71,8 @@ class Faulty(Tracer):
             result.held.mul_(2 if self.fault == "wrong" else 1 + 1e-6 * next(self.calls))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["failing-cells2"])
 @pytest.mark.parametrize(
     ("fault", "cells"), [("wrong", ["NO", "yes"]), ("varying", ["yes", "NO"]), ("failing", ["FAILED", "-"])]
 )
@@ -87,7 +88,7 @@ def test_a_faulty_gpu_is_named(fault: str, cells: list[str], monkeypatch: pytest
     assert report["setup"]["memlock_bytes"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.skipif(gpus() > 0, reason="its process must find no GPU")
 def test_a_failed_workflow_is_named_with_its_reason(monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
     monkeypatch.setattr(gpu_doctor, "CASES", {})
@@ -104,8 +105,7 @@ def test_the_table_has_the_notes_below_it() -> None:
     assert lines[4:6] == ["- GPU 0: H100, driver 580", "- GPU 0, spsa: no Triton"]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_every_gpu_of_ray_is_examined_once_by_a_process_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     tests = str(Path(pretended.__file__).parent)
 

@@ -29,6 +29,7 @@ def test_text_stays_text_in_files_and_pages() -> None:
         assert '"<i>' in (root.get("aria-label"), *root.itertext())
 
 
+@pytest.mark.ci
 def test_shapes_have_the_right_position_and_colour_in_a_png() -> None:
     """As a browser draws them: one unit is two pixels of the PNG."""
     canvas = Canvas(50, 20)
@@ -75,6 +76,7 @@ def test_a_long_logarithmic_axis_skips_powers_of_ten(decades, step):
     assert list(axis.marks) == [10.0**power for power in range(0, decades + 1, step)]
 
 
+@pytest.mark.ci
 @given(st.lists(NUMBERS, min_size=1, max_size=5), st.booleans(), st.booleans(), st.booleans())
 @settings(max_examples=100)
 @example([1e-299, 1e30], False, False, True)

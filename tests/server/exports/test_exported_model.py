@@ -76,7 +76,7 @@ def table(tiny: Tiny, folder: Path) -> tuple[Result, Path]:
     return result, fedgen.export(result.folder, folder / "exported")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_code_in_the_model_card_predicts_without_fedgen(table: tuple[Result, Path]) -> None:
     result, exported = table
     program = [sys.executable, "-c", ELSEWHERE + lines_of(exported)]
@@ -90,7 +90,7 @@ def test_the_code_in_the_model_card_predicts_without_fedgen(table: tuple[Result,
     assert [*found["probabilities"].values()] == pytest.approx(expected.probabilities[0].tolist(), abs=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_card_says_how_numbers_are_written(table: tuple[Result, Path], tiny: Tiny, tmp_path: Path) -> None:
     _, exported = table
     sentence = "Cells are values of Python, or texts as the file of the training data has them."
@@ -103,7 +103,7 @@ def test_the_card_says_how_numbers_are_written(table: tuple[Result, Path], tiny:
     assert sentence not in (pictures / "README.md").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_mlflow_finds_the_model(table: tuple[Result, Path]) -> None:
     """As its documentation says: it imports a module from the folder `code`, and calls it with the folder `data`."""
     _, exported = table
@@ -127,8 +127,8 @@ def test_mlflow_finds_the_model(table: tuple[Result, Path]) -> None:
     assert ([*found], index) == (["prediction", "probability no", "probability yes"], ["Ada"])
 
 
-@pytest.mark.extra
-@pytest.mark.track
+@pytest.mark.release
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")  # of MLflow's own imports
 def test_the_mlflow_model_takes_and_returns_a_dataframe(table: tuple[Result, Path], tiny: Tiny, tmp_path: Path) -> None:
     pyfunc = pytest.importorskip("mlflow.pyfunc")
@@ -151,8 +151,8 @@ def test_the_mlflow_model_takes_and_returns_a_dataframe(table: tuple[Result, Pat
     assert [*pictures.predict(np.zeros((2, 1, 8, 8), np.float32)).columns][:2] == ["prediction", "probability 0"]
 
 
-@pytest.mark.extra
-@pytest.mark.track
+@pytest.mark.release
+@pytest.mark.needs("track")
 @pytest.mark.filterwarnings("ignore")
 def test_the_mlflow_model_of_feature_vectors_takes_a_dataframe(tiny: Tiny, tmp_path: Path) -> None:
     pyfunc = pytest.importorskip("mlflow.pyfunc")
@@ -165,7 +165,7 @@ def test_the_mlflow_model_of_feature_vectors_takes_a_dataframe(tiny: Tiny, tmp_p
         assert found["probability 1"].tolist() == pytest.approx(result.predict(x[:rows]).probabilities[:, 1], abs=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_card_has_data_settings_metrics_and_hashes(table: tuple[Result, Path]) -> None:
     result, exported = table
     card = json.loads((exported / "card.json").read_text())
@@ -177,7 +177,7 @@ def test_the_card_has_data_settings_metrics_and_hashes(table: tuple[Result, Path
         assert each["sha256"] in (exported / "README.md").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_rows_are_read_alike_with_fedgen_and_without(table: tuple[Result, Path]) -> None:
     result, exported = table
     rows = [
@@ -210,7 +210,8 @@ print(found(load), found(load_second), found(model.load), found(by_file.load), l
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["True"])
 @pytest.mark.parametrize("older", [False, True])
 def test_two_exported_models_load_independently_in_one_process(
     table: tuple[Result, Path], older: bool, tmp_path: Path
@@ -227,7 +228,8 @@ def test_two_exported_models_load_independently_in_one_process(
     assert done.stdout == "first second second first second\n", done.stderr
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["mlp"])
 @pytest.mark.parametrize("name", ["mlp", "cnn", f"{__name__}:Residual", f"{__name__}:Undecided"])
 def test_every_kind_of_network_predicts_the_same_without_fedgen(name: str, tiny: Tiny, tmp_path: Path) -> None:
     """As layers of torch, as a program, or by its source."""
@@ -280,7 +282,7 @@ class Net(nn.Module):
 """A package with relative imports, and a module that is imported when the model is used."""
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_each_of_two_models_uses_its_own_modules(tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of one name, in one process, whichever is loaded first; and the names of the program stay its own."""
     monkeypatch.syspath_prepend(tmp_path)
@@ -304,6 +306,7 @@ def test_each_of_two_models_uses_its_own_modules(tiny: Tiny, tmp_path: Path, mon
     assert models[0].module.__class__ is models[2].module.__class__
 
 
+@pytest.mark.ci
 def test_a_program_says_which_torch_it_needs(tiny: Tiny, tmp_path: Path) -> None:
     result = run(tiny(model={"name": f"{__name__}:Residual", "width": 4}), tmp_path / "run")
     exported = fedgen.export(result.folder, tmp_path / "exported")
@@ -315,7 +318,7 @@ def test_a_program_says_which_torch_it_needs(tiny: Tiny, tmp_path: Path) -> None
         load(exported)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_image_predictions_are_the_same_with_and_without_fedgen(tiny: Tiny, tmp_path: Path) -> None:
     for name, least in (("bright", 128), ("dark", 0)):
         (tmp_path / "pictures" / name).mkdir(parents=True)
@@ -333,6 +336,7 @@ def test_image_predictions_are_the_same_with_and_without_fedgen(tiny: Tiny, tmp_
     np.testing.assert_allclose(chances, result.predict(files).probabilities, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_the_card_says_how_images_are_scaled(tiny: Tiny, tmp_path: Path) -> None:
     for name in ("bright", "dark"):
         (tmp_path / "pictures" / name).mkdir(parents=True)
@@ -346,6 +350,7 @@ def test_the_card_says_how_images_are_scaled(tiny: Tiny, tmp_path: Path) -> None
     assert "by Pillow's `image.resize((6, 4))`." in (exported / "README.md").read_text()
 
 
+@pytest.mark.ci
 def test_the_model_of_a_client_is_exported(tiny: Tiny, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     experiment = tiny(training={"method": "ditto"}, data={"clients": 3}, federation={"cohort": 3})
     result = run(experiment, tmp_path / "run")
@@ -360,6 +365,7 @@ def test_the_model_of_a_client_is_exported(tiny: Tiny, tmp_path: Path, capsys: p
         fedgen.load_generator(tmp_path / "one")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("changes", [{}, {"federation": {"cohort": 3, "finetune_steps": 2}}, {"data": {"clients": 3}}])
 def test_the_card_has_the_metrics_of_the_clients_own_model(changes: Any, tiny: Tiny, tmp_path: Path) -> None:
     """Where the run has judged it; those of the common model would say nothing of it."""
@@ -376,6 +382,7 @@ def test_the_card_has_the_metrics_of_the_clients_own_model(changes: Any, tiny: T
     assert metrics == {name: float(line[name]) for name in ("accuracy", "loss")}
 
 
+@pytest.mark.ci
 def test_the_card_of_a_private_run_states_epsilon_and_omits_the_data_hash(tiny: Tiny, tmp_path: Path) -> None:
     """With it, the hash of the data stays away: it would confirm a guess."""
     result = run(tiny(privacy={"epsilon": 8.0}), tmp_path / "run")
@@ -397,7 +404,7 @@ class Letters:
         return torch.tensor([[float(text.count(letter)) for letter in "aeiou"] for text in texts])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_texts_need_the_encoder_of_the_training(tiny: Tiny, tmp_path: Path) -> None:
     rows = ["said,kind", *["a banana,fruit", "an aardvark,animal", "two peaches,fruit", "one bee,animal"] * 4]
     (tmp_path / "texts.csv").write_text("\n".join(rows))
@@ -450,7 +457,7 @@ def declared(tiny: Tiny, folder: Path) -> tuple[Result, Path]:
     return result, fedgen.export(result.folder, folder / "exported declared")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "change",
     [{}, {"age": 150}, {"age": None}, {"ward": "eye"}, {"ward": ""}, {"seen": "2020-01-01"}, {"at": "00:01"}],
@@ -464,14 +471,14 @@ def test_the_rules_of_a_schema_hold_for_new_rows(change: dict[str, Any], declare
     assert [*alone["probabilities"].values()] == pytest.approx(found.probabilities[0].tolist(), abs=1e-6)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_exported_model_warns_if_a_column_has_only_undeclared_categories(declared: tuple[Result, Path]) -> None:
     _, exported = declared
     with pytest.warns(UserWarning, match=r"2 of 2 cells .* 'other'; where 'eye' is 'day', .* same = { eye = \"day\" }"):
         load(exported).predict([ROW | {"ward": "eye"}] * 2)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("change", [{"dose": 3}, {"dose": ""}, {"smoker": "perhaps"}, {"seen": "2031-01-01"}], ids=str)
 def test_values_that_violate_the_schema_are_refused(change: dict[str, Any], declared: tuple[Result, Path]) -> None:
     result, exported = declared
@@ -482,6 +489,7 @@ def test_values_that_violate_the_schema_are_refused(change: dict[str, Any], decl
         load(exported).predict([ROW | change])
 
 
+@pytest.mark.ci
 def test_image_files_and_grey_batches_give_the_predictions_of_the_run(tiny: Tiny, tmp_path: Path) -> None:
     drawn = np.random.default_rng(0).integers(0, 256, (8, 6, 9), np.uint8)
     for number, pixels in enumerate(drawn):

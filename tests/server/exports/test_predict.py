@@ -45,6 +45,7 @@ def pictures(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(data=data, federation={"cohort": 2}), folder / "p")
 
 
+@pytest.mark.ci
 def test_images_get_the_predictions_of_plain_torch(pictures: Result, folder: Path, tmp_path: Path) -> None:
     scaling = json.loads((pictures.folder / "preparation.json").read_text())["scaling"]
     files = sorted((folder / "pictures" / "dark").iterdir())
@@ -82,6 +83,7 @@ def texts(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(data=data, runtime={"data_dir": str(folder)}, federation={"cohort": 2}), folder / "x")
 
 
+@pytest.mark.ci
 def test_texts_get_the_predictions_of_plain_torch(texts: Result, tmp_path: Path) -> None:
     """Embeddings are scaled to a mean length of 10 in training, by a factor that new ones get too."""
     encoded = Letters().encode([text for text, _ in TEXTS])
@@ -111,6 +113,7 @@ class Frame:
         return self.cells[name]
 
 
+@pytest.mark.ci
 def test_texts_may_be_a_column_of_a_table(texts: Result, tmp_path: Path) -> None:
     new = ["a kiwi", "an ibex, or two"]
     expected = texts.predict(new).probabilities
@@ -128,6 +131,7 @@ def test_texts_may_be_a_column_of_a_table(texts: Result, tmp_path: Path) -> None
         exported.predict([{"says": new[0]}], Letters().encode)
 
 
+@pytest.mark.ci
 def test_an_exported_model_names_samples_of_another_shape(pictures: Result, tmp_path: Path) -> None:
     """One number would else be taken for all pixels."""
     exported = load(export_model(pictures.folder, tmp_path / "exported"))
@@ -141,7 +145,6 @@ def digits(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(training={"method": "ditto"}, data={"clients": 3}, federation={"cohort": 3}), folder / "d")
 
 
-@pytest.mark.quick
 def test_arrays_get_the_predictions_of_plain_torch(digits: Result, tmp_path: Path) -> None:
     x = np.random.default_rng(0).random((5, 1, 8, 8), np.float32)
     expected = linear(digits.folder, torch.from_numpy(x)).softmax(1)
@@ -155,6 +158,7 @@ def test_arrays_get_the_predictions_of_plain_torch(digits: Result, tmp_path: Pat
         digits.predict(np.full((1, 8, 8), 16.0) * np.eye(8))
 
 
+@pytest.mark.ci
 def test_a_client_predicts_with_its_own_model(digits: Result) -> None:
     """The newest checkpoint has the personal models of Ditto."""
     (path,) = (digits.folder / "checkpoints").glob("round-000002*")
@@ -170,6 +174,7 @@ def test_a_client_predicts_with_its_own_model(digits: Result) -> None:
         digits.predict(x, client="Bern")
 
 
+@pytest.mark.ci
 def test_a_peer_predicts_with_its_own_model(tiny: Tiny, tmp_path: Path) -> None:
     result = run(tiny(federation={"mode": "gossip"}, data={"clients": 6}), tmp_path / "gossip")
     (path,) = (result.folder / "checkpoints").glob("round-000002*")
@@ -179,6 +184,7 @@ def test_a_peer_predicts_with_its_own_model(tiny: Tiny, tmp_path: Path) -> None:
     torch.testing.assert_close(torch.from_numpy(result.predict(x, client=2).probabilities), expected)
 
 
+@pytest.mark.ci
 def test_a_run_that_has_not_ended_predicts_by_its_newest_checkpoint(digits: Result, tmp_path: Path) -> None:
     killed = Path(shutil.copytree(digits.folder, tmp_path / "killed"))
     for name in ("model.safetensors", "result.json"):
@@ -187,6 +193,7 @@ def test_a_run_that_has_not_ended_predicts_by_its_newest_checkpoint(digits: Resu
     np.testing.assert_array_equal(Result.open(killed).predict(x).probabilities, digits.predict(x).probabilities)
 
 
+@pytest.mark.ci
 def test_a_model_that_has_diverged_names_no_class(digits: Result, tmp_path: Path) -> None:
     diverged = Path(shutil.copytree(digits.folder, tmp_path / "diverged"))
     tensors = load_file(diverged / "model.safetensors")
@@ -205,6 +212,7 @@ class Several(Source):
         return Dataset("several", x[:30], y[:30], x[30:], y[30:], classes=("red", "round"), kind="labels")
 
 
+@pytest.mark.ci
 def test_a_sample_may_have_several_labels(tiny: Tiny, tmp_path: Path) -> None:
     model = {"loss": "binary_cross_entropy", "metrics": ["label_accuracy"]}
     data = {"dataset": f"{__name__}:Several", "clients": 2}
@@ -226,6 +234,7 @@ class Halves(nn.Module):
         return x.flatten(1).unflatten(1, (2, -1)).sum(2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("encoder", ["patches", f"{__name__}:Halves"])
 def test_encoded_images_are_encoded_again(
     encoder: str, tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -268,6 +277,7 @@ class Bag(nn.Module):
         return found
 
 
+@pytest.mark.ci
 def test_a_byte_pair_tokenizer_predicts_without_its_training_texts(tiny: Tiny, tmp_path: Path) -> None:
     lines = [f"{'good fine nice' if each % 2 else 'bad poor weak'} {each},{each % 2}" for each in range(40)]
     (tmp_path / "texts.csv").write_text("\n".join(["text,category", *lines]))
@@ -287,6 +297,7 @@ def test_a_byte_pair_tokenizer_predicts_without_its_training_texts(tiny: Tiny, t
     np.testing.assert_allclose([[*each["probabilities"].values()] for each in alone], expected, rtol=1e-5)
 
 
+@pytest.mark.ci
 def test_a_run_on_normalised_image_arrays_predicts_such_arrays(tiny: Tiny, tmp_path: Path) -> None:
     x = np.random.default_rng(0).normal(size=(40, 1, 4, 4)).astype(np.float32)
     np.savez(tmp_path / "normalised.npz", x_train=x, y_train=np.arange(40) % 2)

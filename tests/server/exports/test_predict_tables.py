@@ -74,6 +74,7 @@ def prepared(rows: Sequence[Sequence[str]]) -> Tensor:
     return torch.tensor(found, dtype=torch.float32)
 
 
+@pytest.mark.ci
 def test_rows_of_a_table_get_the_predictions_of_plain_torch(table: Result, tmp_path: Path) -> None:
     """Mean and deviation are those of the training rows, which columns.json has for each feature."""
     columns = json.loads((table.folder / "columns.json").read_text())["columns"]
@@ -90,7 +91,7 @@ def test_rows_of_a_table_get_the_predictions_of_plain_torch(table: Result, tmp_p
     assert found.beside == {"row": range(1, 7), "id": [row[0] for row in rows]}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @given(st.permutations(range(len(HEAD))), st.integers(1, 8), st.sampled_from([",", ";", "\t"]))
 def test_the_order_of_columns_and_the_other_rows_change_nothing(
     table: Result, folder: Path, order: list[int], count: int, separator: str
@@ -112,6 +113,7 @@ ROW = st.tuples(
 )
 
 
+@pytest.mark.ci
 @given(st.lists(ROW, min_size=12, max_size=30))
 def test_training_and_prediction_read_a_table_alike(rows: list[tuple[Any, ...]]) -> None:
     """Bit for bit, whatever the table holds."""
@@ -130,6 +132,7 @@ def test_training_and_prediction_read_a_table_alike(rows: list[tuple[Any, ...]])
         assert torch.equal(preparation.ready(taken)[data.places.numbers], data.x)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("change", "said"),
     [
@@ -164,6 +167,7 @@ def measures(folder: Path) -> Path:
     return write(folder / "measures.csv", [[*MEASURES, "label"], *([*row, "ab"[int(row[0]) % 7 % 2]] for row in rows)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("column", "mark", "said"),
     [
@@ -239,11 +243,13 @@ def test_labels_of_participants_are_read_as_those_of_training(tmp_path: Path) ->
     assert read_labelled(Preparation.of(data), new, tmp_path).y.tolist() == [1, 0]
 
 
+@pytest.mark.ci
 def test_a_missing_column_is_named(table: Result, tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"new\.csv.*column 'age'"):
         table.predict(write(tmp_path / "new.csv", [["agee", "ward", "seen"], ["1", "heart", "01.02.2024"]]))
 
 
+@pytest.mark.ci
 def test_numbers_are_in_the_unit_of_the_target(tiny: Tiny, folder: Path, tmp_path: Path) -> None:
     path = write(folder / "costs.csv", [HEAD, *patients()])
     dataset = {"name": "table", "path": str(path), "kind": "numbers", "label": "cost", "ignore": ["ward", "seen"]}
@@ -258,6 +264,7 @@ def test_numbers_are_in_the_unit_of_the_target(tiny: Tiny, folder: Path, tmp_pat
     assert found.classes == ()
 
 
+@pytest.mark.ci
 def test_the_command_writes_a_table(
     table: Result, folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -277,6 +284,7 @@ def test_the_command_writes_a_table(
     assert "exists already" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_run_of_an_earlier_version_predicts_while_its_data_are_there(
     table: Result, folder: Path, tmp_path: Path
 ) -> None:
@@ -296,6 +304,7 @@ def test_a_run_of_an_earlier_version_predicts_while_its_data_are_there(
         hidden.rename(folder / "patients.csv")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["c6ccffd/table", "c6ccffd/visits"])
 def test_tables_of_stored_runs_are_read_as_they_were(name: str, tmp_path: Path) -> None:
     """Bit for bit, by the reading of their time."""
@@ -309,6 +318,7 @@ def test_tables_of_stored_runs_are_read_as_they_were(name: str, tmp_path: Path) 
     assert {tuple(row) for row in [*data.x.tolist(), *data.test_x.tolist()]} <= known
 
 
+@pytest.mark.ci
 def test_an_export_predicts_after_an_equal_one_was_loaded_and_deleted(tmp_path: Path) -> None:
     first, second = exported(trained_on(measures(tmp_path), "mean")), tmp_path / "second"
     (first / "reading" / "unique.py").write_text("")  # no other test has loaded these files

@@ -19,7 +19,7 @@ from fedgen.server.exports.standalone import ExportedModel
 
 transformers = pytest.importorskip("transformers", reason='pip install ".[hub]" runs this test')
 
-pytestmark = pytest.mark.transformers
+pytestmark = pytest.mark.needs("hub")
 
 TEXTS = ["the cat", "the dog said no to the end of the cat and a cat sat at the end", "a"]
 
@@ -61,6 +61,7 @@ def scores(answers, classes):
     return np.array([[{one["label"]: one["score"] for one in answer}[name] for name in classes] for answer in answers])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["distilbert", "gpt", "padded"])
 def test_texts_are_truncated_padded_and_ended_as_in_training(name, train):
     texts = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "label": "three", "length": 6}
@@ -81,6 +82,7 @@ def run_card(exported, samples, monkeypatch):
     return printed
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["masked", "gpt"])
 def test_a_prompted_model_predicts_in_transformers_and_with_model_py(name, folder, train, monkeypatch):
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -104,6 +106,8 @@ class BagOfTokens(torch.nn.Sequential):
         super().__init__(torch.nn.Embedding(400, 2), torch.nn.Flatten(), torch.nn.Linear(12, 2))
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["None"])
 @pytest.mark.parametrize("model", ["distilbert", None])
 def test_the_card_tokenises_as_the_run(model, folder, tiny, run_in, tmp_path, monkeypatch):
     texts = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "label": "two", "length": 6}
@@ -117,6 +121,7 @@ def test_the_card_tokenises_as_the_run(model, folder, tiny, run_in, tmp_path, mo
         np.testing.assert_allclose([*found["probabilities"].values()], expected, atol=1e-5)
 
 
+@pytest.mark.release
 def test_wide_images_are_not_cropped(folder, train):
     result, exported = train({"name": "images", "path": "images"}, "vit")
     files = sorted(map(str, folder.glob("images/*/*.png")))
@@ -136,6 +141,7 @@ def timm_folder(folder):
     return folder / "timm"
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(find_spec("timm") is not None, reason="timm is installed")
 def test_a_timm_model_without_timm_names_the_extra(timm_folder, train):
     save_file({}, timm_folder / "model.safetensors")
@@ -143,6 +149,7 @@ def test_a_timm_model_without_timm_names_the_extra(timm_folder, train):
         train("digits", "timm")
 
 
+@pytest.mark.ci
 def test_timm_and_transformers_open_an_exported_timm_model(folder, timm_folder, train):
     timm = pytest.importorskip("timm", reason='pip install ".[timm]" runs this test')
     save_file(timm.create_model("resnet10t").state_dict(), timm_folder / "model.safetensors")
@@ -158,6 +165,7 @@ def test_timm_and_transformers_open_an_exported_timm_model(folder, timm_folder, 
     np.testing.assert_allclose(outputs.softmax(1), expected.probabilities, atol=0.02)
 
 
+@pytest.mark.release
 def test_the_eos_token_and_the_generation_config_are_exported(tmp_path):
     """The tokenizer lacks the letter a, and makes its special token of it."""
     folder = save_language_models(tmp_path)
@@ -174,6 +182,7 @@ def test_the_eos_token_and_the_generation_config_are_exported(tmp_path):
     assert (generation.eos_token_id, generation.temperature) == ([1, 2], 0.6)
 
 
+@pytest.mark.release
 def test_an_untraceable_model_is_exported_for_transformers_and_verified(tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *given: None)
     run = fedgen.run(finetuning(save_language_models(tmp_path), "llama", CLASSES), tmp_path / "run").folder

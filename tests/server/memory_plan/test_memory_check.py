@@ -10,6 +10,7 @@ from fedgen.server.run.loop_choice import check_federation
 MODEL = 4 * (64 * 10 + 10)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "refused"),
     [

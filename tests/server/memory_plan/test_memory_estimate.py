@@ -52,7 +52,7 @@ def measured_peak(chosen, folder, monkeypatch):
     return peaks[-1]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("runtime", [COLLECTIVE, OBJECT_STORE, SERIAL], ids=["collective", "object_store", "serial"])
 @pytest.mark.parametrize("case", CASES)
 def test_check_is_within_a_quarter_of_the_measured_peak(case, runtime, tmp_path, monkeypatch, capsys):
@@ -64,14 +64,14 @@ def test_check_is_within_a_quarter_of_the_measured_peak(case, runtime, tmp_path,
     assert planned == pytest.approx(measured_peak(chosen, tmp_path / "run", monkeypatch), rel=0.25)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_spsa_needs_no_more_on_a_rank_than_in_one_process(tmp_path, monkeypatch):
     changes = [COMMON, *SPSA, {"data": {"clients": 2}}]
     alone = measured_peak(experiment(changes, **SERIAL), tmp_path / "alone", monkeypatch)
     assert measured_peak(experiment(changes, **COLLECTIVE), tmp_path / "ranks", monkeypatch) < 1.01 * alone
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_hosts_plan_omits_what_it_does_not_count(tmp_path, capsys):
     (tmp_path / "e.toml").write_text(dump(experiment([COMMON], **OBJECT_STORE)))
     assert main(["run", str(tmp_path / "e.toml"), "--check"]) == 0
@@ -90,6 +90,7 @@ def test_client_state_beyond_the_hosts_memory_is_refused(device):
         check_needs(federation, state, 0, [Node(name, name, 1, state_bytes // 2, 0) for name in "ab"])
 
 
+@pytest.mark.ci
 def test_the_plan_of_dp_sgd_covers_narrow_batches_of_which_more_fit_at_once(tiny, run_in, monkeypatch):
     """With room for 150 gradients, two batches of up to 75 samples are computed at once, but a wider one alone."""
     chosen = tiny(
@@ -124,7 +125,7 @@ def test_the_advice_names_what_takes_the_memory(changes, error, named, omitted):
     assert not any(words in message for words in omitted), message
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_rank_without_memory_ends_the_run_at_once_with_advice(gpu, tmp_path, monkeypatch):
     def lacking(*arguments):
         raise torch.OutOfMemoryError("CUDA out of memory.")

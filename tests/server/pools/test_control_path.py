@@ -13,6 +13,8 @@ from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.store.logs import read_lines
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["mean-6"])
 @pytest.mark.parametrize(("case", "most"), [("mean", 6), ("flag", 6), ("gossip", 6), ("flooding", 6)])
 def test_a_node_gets_a_few_items_per_round(case, most, tmp_path, monkeypatch):
     clusters = simulate(monkeypatch, nodes=2)
@@ -27,8 +29,8 @@ def test_a_node_gets_a_few_items_per_round(case, most, tmp_path, monkeypatch):
     assert items[1] - items[0] <= 2 * most
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_node_gets_at_most_twelve_ray_calls_per_round(tmp_path):
     for case in ("mean", "krum", "flag", "gossip"):
         cost = cost_of(case, nodes=3, clients=42, weights=3 << 16, rounds=3)
@@ -43,6 +45,7 @@ def test_plans_are_cut_by_cost_and_by_size():
     assert split_into_plans(nodes, costs, ["a"], most_blocks=2) == [[0], [1], [2, 3], [4, 5]]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("changes", [[rule("median")], CASES["gossip"]], ids=["median", "gossip"])
 def test_a_failing_block_does_not_fail_the_other_blocks_of_its_plan(changes, tmp_path, monkeypatch):
     def computed(cluster, node, task, shared, item, keep, plain=SimulatedCluster._computed):

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from data_path_cases import (
     ALIE,
     CASES,
@@ -70,8 +70,8 @@ IN_CI = (
 )
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("case", quick(CASES, *IN_CI))
+@pytest.mark.release
+@pytest.mark.parametrize("case", in_ci(CASES, *IN_CI))
 def test_a_cluster_that_loses_nodes_has_the_result_of_one_process(case, serial, tmp_path, monkeypatch):
     clusters = simulate(monkeypatch)
     assert outcome(run(experiment(CASES[case]), tmp_path / "whole")) == serial(case)
@@ -88,9 +88,9 @@ def test_a_cluster_that_loses_nodes_has_the_result_of_one_process(case, serial, 
     assert rounds == [record.round for record in result.records]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
-    "case", quick([*TABLE, "gossip under ALIE with churn", "virtual time with delta-sum"], "auto", "gossip", "spsa")
+    "case", in_ci([*TABLE, "gossip under ALIE with churn", "virtual time with delta-sum"], "auto", "gossip", "spsa")
 )
 def test_a_run_resumes_on_another_cluster(case, serial, tmp_path, monkeypatch):
     simulate(monkeypatch)
@@ -105,7 +105,8 @@ def test_a_run_resumes_on_another_cluster(case, serial, tmp_path, monkeypatch):
     assert outcome(resumed)[:3] == serial(case)[:3]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["auto"])
 @pytest.mark.parametrize("case", ["auto", "gossip"])
 def test_a_lost_node_costs_the_rounds_since_the_last_checkpoint(case, serial, tmp_path, monkeypatch):
     clusters = simulate(monkeypatch)
@@ -117,7 +118,7 @@ def test_a_lost_node_costs_the_rounds_since_the_last_checkpoint(case, serial, tm
     assert outcome(result) == serial(case)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", ["auto", "scaffold of a cohort"])
 def test_client_state_in_files_follows_that_on_the_nodes(case, serial, tmp_path, monkeypatch):
     expected = serial(case)
@@ -128,7 +129,8 @@ def test_client_state_in_files_follows_that_on_the_nodes(case, serial, tmp_path,
     assert list((result.folder / "checkpoints").glob("*.clients"))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["5"])
 @pytest.mark.parametrize("nodes", [1, 2, 3, 5, 7])
 def test_sums_in_float32_do_not_depend_on_the_nodes(nodes, serial, tmp_path, monkeypatch):
     exact = serial("mean under attack")
@@ -142,6 +144,8 @@ def test_sums_in_float32_do_not_depend_on_the_nodes(nodes, serial, tmp_path, mon
     assert results[0].sha256 != exact[1]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["changes2-2.02-8"])
 @pytest.mark.parametrize(
     ("changes", "coordinator", "node"),
     [
@@ -165,6 +169,7 @@ def test_the_traffic_of_a_round_stays_within_its_limits(changes, coordinator, no
     assert links.second_round[1] <= node
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("changes", "models"),
     [
@@ -188,6 +193,7 @@ def test_the_coordinator_receives_the_loss_gradients_as_the_reference_says(chang
     assert (received[1] - received[0]) / MODEL == pytest.approx(models, abs=0.1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["stacked", "sequential"])
 @pytest.mark.parametrize("measure_lr", [False, True])
 def test_workers_make_their_replica_once(engine, measure_lr, tmp_path, monkeypatch):
@@ -202,6 +208,7 @@ def test_workers_make_their_replica_once(engine, measure_lr, tmp_path, monkeypat
     assert len(restored) == 3 * (1 + measure_lr)
 
 
+@pytest.mark.release
 def test_the_evaluation_of_peers_fetches_only_the_best_mean(tmp_path, monkeypatch):
     links = Links(simulate(monkeypatch))
     evaluated = {"federation": {"rounds": 3, "evaluate_every": 1}, "data": {"client_test": 0.2}}
@@ -209,6 +216,7 @@ def test_the_evaluation_of_peers_fetches_only_the_best_mean(tmp_path, monkeypatc
     assert links.second_round[0] < 1.1
 
 
+@pytest.mark.ci
 def test_ggeurs_statistics_are_added_on_the_nodes(tmp_path, monkeypatch):
     clusters = simulate(monkeypatch)
     monkeypatch.setattr("fedgen.server.pools.transport.SLICE", 4096)
@@ -234,6 +242,7 @@ class Centred(LocalSgd):
 '''
 
 
+@pytest.mark.release
 def test_a_custom_method_may_compute_on_the_models_of_all_peers(tmp_path, monkeypatch):
     (tmp_path / "centred_method.py").write_text(CUSTOM)
     monkeypatch.syspath_prepend(tmp_path)

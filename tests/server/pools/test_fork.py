@@ -74,7 +74,8 @@ print(json.dumps([hashes[0] == hashes[1], sorted(kinds)]))
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["mlp-copy"])
 @pytest.mark.parametrize(("model", "kind"), [("threaded:Net", "anew"), ("mlp", "copy")])
 def test_workers_are_spawned_instead_of_forked_if_a_custom_module_has_threads(
     model: str, kind: str, tmp_path: Path
@@ -117,6 +118,7 @@ multiprocessing.connection.wait([earlier.sentinel])
 IN_FORK = "assert fork({}).wait() == 0; earlier.join(); assert earlier.exitcode == 3; use_multiprocessing()"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "code",
     [IN_FORK.format("use_multiprocessing"), IN_FORK.format("detached"), "run_guarded(); use_multiprocessing()"],

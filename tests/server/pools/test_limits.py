@@ -4,9 +4,8 @@ import errno
 import json
 import os
 import resource
-import subprocess
-import sys
 
+import forked
 import pytest
 from messages import missing
 from process_pools import copying, experiment  # noqa: F401
@@ -83,24 +82,19 @@ tracking = { report = false }
 def limited_run(folder, kind, limit, *settings):
     (folder / "experiment.toml").write_text(MANY_BLOCKS)
     overrides = [word for setting in settings for word in ("--set", setting)]
-    subprocess.run(
-        [sys.executable, "-m", "fedgen.server", "run", "experiment.toml", "--out", "run", *overrides],
-        cwd=folder,
-        preexec_fn=lambda: resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1])),
-        capture_output=True,
-        timeout=300,
-    )
+    words, limits = ["run", "experiment.toml", "--out", "run", *overrides], (limit, resource.getrlimit(kind)[1])
+    forked.python(f"import resource; resource.setrlimit({kind}, {limits}); fedgen.server.cli.main({words})", folder)
     return json.loads((folder / "run/result.json").read_text())
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_more_blocks_than_open_files_give_the_same_result(tmp_path):
     result = limited_run(tmp_path, resource.RLIMIT_NOFILE, 64, "runtime.workers=2")
     serial = run(tmp_path / "experiment.toml", tmp_path / "serial")
     assert (result["state"], result["sha256"]) == ("completed", serial.sha256)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_limit_of_file_size_is_named(tmp_path):
     settings = "runtime.workers=2", "model.hidden=[4000]", "data.clients=8"
     result = limited_run(tmp_path, resource.RLIMIT_FSIZE, 500_000, *settings)
@@ -108,6 +102,7 @@ def test_a_limit_of_file_size_is_named(tmp_path):
     assert "raise it with ulimit -f" in result["message"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("copying")
 def test_a_run_continues_with_the_workers_that_the_system_allows(tmp_path, monkeypatch):
     fork = process_pool.fork

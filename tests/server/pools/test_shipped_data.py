@@ -18,6 +18,7 @@ def setup_with_data(experiment: Experiment, local: bool) -> WorkerSetup:
     return setup.with_shipped_data(setup.setup_of(experiment, (), local), Federation(experiment), local)
 
 
+@pytest.mark.ci
 def test_a_worker_trains_on_what_it_is_sent(
     tiny: Callable[..., Experiment], federation: Federation, fingerprint: Callable[[Any], str]
 ) -> None:

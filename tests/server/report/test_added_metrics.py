@@ -26,7 +26,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("empty_pdfs")
 @pytest.mark.parametrize(("tables", "metric"), SETTINGS.values(), ids=SETTINGS)
 def test_the_report_and_the_comparison_take_the_metric(tables, metric, tiny, run_in, tmp_path, capsys):
@@ -39,7 +39,7 @@ def test_the_report_and_the_comparison_take_the_metric(tables, metric, tiny, run
     assert words in capsys.readouterr().out.lower()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.usefixtures("empty_pdfs")
 def test_the_mean_model_has_its_curves(tiny, run_in):
     experiment = tiny(federation={"mode": "gossip", "evaluate_every": 1}, gossip={"evaluate_mean_model": True})

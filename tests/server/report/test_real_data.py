@@ -64,6 +64,7 @@ def test_cells_reach_only_the_terminal(is_asked: bool, tmp_path: Path, caplog: p
     assert "7654321" in logged
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_a_generator_shows_training_images_only_on_request(is_asked: bool, tmp_path: Path) -> None:
     x, y = np.random.default_rng(0).integers(0, 256, (60, 8, 8), np.uint8), np.arange(60) % 2

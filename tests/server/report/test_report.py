@@ -304,6 +304,7 @@ def test_domains_share_one_figure(tmp_path: Path) -> None:
     assert "dslr" in svg
 
 
+@pytest.mark.ci
 def test_nothing_is_loaded_from_elsewhere(tmp_path: Path) -> None:
     page = report_of(make_run(tmp_path / "run", clients=500))
     assert page.addresses
@@ -345,6 +346,7 @@ def test_the_light_theme_has_the_colours_of_the_figure_files() -> None:
     }
 
 
+@pytest.mark.ci
 def test_the_same_folder_gives_the_same_bytes(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", clients=500)
     page = write_report(folder).read_bytes()
@@ -553,8 +555,7 @@ def test_the_partition_figure_stays_small_for_any_number_of_clients(tmp_path: Pa
     assert (tmp_path / "run/figures/partition.svg").stat().st_size < 150_000
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_long_run_with_many_clients_stays_small(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=1000, clients=10_000, attackers=400)
     lines = (
@@ -604,6 +605,7 @@ def test_texts_that_differ_in_numbers_become_one() -> None:
     )
 
 
+@pytest.mark.ci
 def test_a_report_imports_no_heavy_library(tmp_path: Path) -> None:
     make_run(tmp_path / "run", rounds=2)
     code = (
@@ -649,6 +651,7 @@ RESULTS = st.dictionaries(
 )
 
 
+@pytest.mark.release
 @settings(max_examples=6, deadline=None)
 @given(records=st.lists(RECORDS, max_size=4), events=st.lists(EVENTS, max_size=4), result=RESULTS)
 def test_no_record_event_or_result_breaks_the_report(

@@ -20,6 +20,7 @@ def run_with_rule(folder: Path, rule: str) -> Path:
     return run(experiment, folder / rule).folder
 
 
+@pytest.mark.ci
 def test_coefficients_by_client_and_their_means_by_honesty(tmp_path: Path) -> None:
     folder = run_with_rule(tmp_path, "krum")
     first, second = (line for line in read_lines(folder / "events.jsonl") if line["event"] == "aggregated")
@@ -38,6 +39,7 @@ def test_coefficients_by_client_and_their_means_by_honesty(tmp_path: Path) -> No
     assert "Trust of the rule" in (folder / "report.html").read_text()
 
 
+@pytest.mark.ci
 def test_per_update_values_are_logged_if_the_rule_provides_them(tmp_path: Path) -> None:
     folder = run_with_rule(tmp_path, "flag")
     events = [line for line in read_lines(folder / "events.jsonl") if line["event"] == "aggregated"]
@@ -46,6 +48,7 @@ def test_per_update_values_are_logged_if_the_rule_provides_them(tmp_path: Path) 
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_rules_without_coefficients_log_no_trust(rule: str, tmp_path: Path) -> None:
     """The workers have summed the mean; a median has no coefficients."""
@@ -57,6 +60,7 @@ def test_rules_without_coefficients_log_no_trust(rule: str, tmp_path: Path) -> N
     assert not (folder / "figures" / "trust.svg").exists()
 
 
+@pytest.mark.ci
 def test_rounds_with_more_attackers_than_the_rule_tolerates_are_named(tmp_path: Path) -> None:
     experiment = Experiment(
         data={"clients": 12},

@@ -42,6 +42,8 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["buffered-serial", "star-processes"])
 @pytest.mark.parametrize(("mode", "backend"), [*((mode, "serial") for mode in MODES), ("star", "processes")])
 def test_the_run_fails_with_the_frames_and_resumes(mode, backend, tmp_path):
     with pytest.raises(fedgen.RunFailed, match=r"(client|peer) 1 failed.*a batch of one") as caught:
@@ -53,6 +55,8 @@ def test_the_run_fails_with_the_frames_and_resumes(mode, backend, tmp_path):
     assert resumed.sha256 == fedgen.run(experiment(mode), "whole", progress=False).sha256
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("clients", [[1], [0, 1, 2, 3, 4, 5]], ids=["one", "all"])
 def test_after_an_attack_the_run_gives_a_number(mode, clients):
@@ -64,6 +68,7 @@ def test_after_an_attack_the_run_gives_a_number(mode, clients):
     assert 0 <= result.metrics["accuracy"] <= 1
 
 
+@pytest.mark.ci
 def test_before_an_attack_only_the_attacker_may_raise():
     attack = {"clients": [0], "attack": "sign_flip", "start": 3}
     assert fedgen.run(experiment(byzantine=attack, clients=[0]), "attacker", progress=False).state == "degraded"
@@ -71,6 +76,7 @@ def test_before_an_attack_only_the_attacker_may_raise():
         fedgen.run(experiment(byzantine=attack), "honest", progress=False)
 
 
+@pytest.mark.ci
 def test_an_exception_on_a_model_that_is_not_finite_is_tolerated():
     overflowing = experiment().replace(federation={"server_optimizer": {"name": "sgd", "lr": 1e300}})
     result = fedgen.run(overflowing, "run", progress=False)

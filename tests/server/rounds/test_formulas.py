@@ -13,8 +13,6 @@ from fedgen.server.rounds.gossip.asynchronous.link_queues import LinkQueues
 from fedgen.server.rounds.metrics.client_summary import _describe_spread
 from fedgen.server.rounds.presence import PeerPresence
 
-pytestmark = pytest.mark.quick
-
 
 def test_a_pull_takes_two_delays(tiny):
     experiment = tiny(federation={"mode": "gossip"}, gossip={"clock": "events"}, virtual_time={"delay": [3, 3]})

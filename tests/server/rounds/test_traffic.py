@@ -18,6 +18,7 @@ class Normed(nn.Sequential):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "stays"),
     [("sgd", ()), ("ditto", ()), ("fedrep", ("4.",)), ("fedbn", ("2.",)), ("scaffold", ())],
@@ -40,6 +41,8 @@ def test_parameters_kept_on_the_client_do_not_count_as_traffic(
         assert record.bytes.down == 4 * 4 * (shared + controls)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("loss", [0.0, 0.4])
 def test_lost_messages_count_as_upload_traffic(

@@ -44,6 +44,7 @@ def test_idle_cores_are_reported(tiny: Callable[..., Experiment], monkeypatch: p
     assert not missing(found.reason, "4 of 8 CPU cores")
 
 
+@pytest.mark.ci
 def test_blocks_per_round_depend_on_the_mode_and_the_gossip_clock(tiny: Callable[..., Experiment]) -> None:
     """All peers in rounds; in virtual time, those whose training of ten ticks ends in one."""
     training = {"block": 1}
@@ -97,6 +98,7 @@ def backend_reasons(folder: Path) -> list[str]:
     return [event["reason"] for event in read_lines(folder / "events.jsonl") if event["event"] == "backend"]
 
 
+@pytest.mark.ci
 def test_view_and_log_say_what_was_decided(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,10 +111,12 @@ def test_view_and_log_say_what_was_decided(
     assert event_rows(run_record.RunFolder.read(result.folder)) == [], "nothing out of the ordinary"
 
 
+@pytest.mark.ci
 def test_an_explicit_choice_gets_no_note(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     assert backend_reasons(run_in(tiny()).folder) == []
 
 
+@pytest.mark.ci
 def test_resume_decides_again(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From "auto" to a backend that is named and back, with one hash; a run that is over has nothing to decide."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
@@ -128,8 +132,9 @@ def test_resume_decides_again(tiny: Callable[..., Experiment], tmp_path: Path, m
     assert resumed.sha256 == run(experiment.replace(federation={"rounds": 4}), tmp_path / "whole").sha256
 
 
-@pytest.mark.slow
-def test_ray_is_started_where_it_is_asked_for(tiny: Callable[..., Experiment], tmp_path: Path, cluster: None) -> None:
+@pytest.mark.ci
+@pytest.mark.needs("ray")
+def test_ray_is_started_where_it_is_asked_for(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     experiment = tiny(training={"block": 2}, runtime={"backend": "auto", "workers": 2, "address": "local"})
     view = Listening()
     spread = run(experiment, tmp_path / "ray", observers=[view])

@@ -69,6 +69,7 @@ def schedule_of(folder):
     return StoredRun(folder).setting("runtime", "checkpoint_every")
 
 
+@pytest.mark.ci
 def test_by_default_a_run_saves_after_its_first_and_its_last_round(run_in):
     result = run_in(experiment(2), "auto")
     names = sorted(path.name for path in (result.folder / "checkpoints").iterdir())
@@ -85,6 +86,7 @@ def test_a_run_that_cannot_save_fails_in_its_first_round(tmp_path, monkeypatch):
         run(experiment(500), tmp_path / "run")
 
 
+@pytest.mark.ci
 def test_a_stored_run_keeps_its_number_unless_another_schedule_is_written(tmp_path):
     run(experiment(1, checkpoint_every=10), tmp_path)  # as the default was
     run(experiment(2).replace(runtime={"keep_checkpoints": 2}), tmp_path, resume=True)
@@ -93,7 +95,7 @@ def test_a_stored_run_keeps_its_number_unless_another_schedule_is_written(tmp_pa
     assert schedule_of(tmp_path) == "auto"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stored_study_keeps_its_runs_and_their_number_and_new_runs_follow_time(tmp_path):
     (first,) = sweep(experiment(1, checkpoint_every=25), out=tmp_path, seeds=[0]).runs
     run_id = StoredRun(first.folder).environment["run_id"]

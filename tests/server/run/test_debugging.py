@@ -103,7 +103,7 @@ RUNTIMES = {
     "ray": {"backend": "ray", "workers": 2},
 }
 EVERYWHERE = pytest.mark.parametrize(
-    "runtime", ["serial", "processes", "ranks", pytest.param("ray", marks=pytest.mark.ray)]
+    "runtime", ["serial", "processes", "ranks", pytest.param("ray", marks=pytest.mark.needs("ray"))]
 )
 
 BROKEN = {
@@ -136,6 +136,8 @@ def printed(error):
     return "".join(traceback.format_exception(error))
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["processes"])
 @EVERYWHERE
 def test_a_bad_call_shows_the_calling_line(custom, runtime, tmp_path, capsys):
     with pytest.raises(RunFailed) as raised:
@@ -150,6 +152,8 @@ def test_a_bad_call_shows_the_calling_line(custom, runtime, tmp_path, capsys):
     assert "linear.py" in stored
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["serial"])
 @EVERYWHERE
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_failing_client_is_shown_once(custom, runtime, tmp_path, capsys):
@@ -160,6 +164,8 @@ def test_a_failing_client_is_shown_once(custom, runtime, tmp_path, capsys):
     assert "Traceback" not in (tmp_path / "run" / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["processes"])
 @EVERYWHERE
 def test_an_unpicklable_exception_keeps_its_frames(custom, runtime, tmp_path):
     with pytest.raises(RunFailed) as raised:
@@ -168,6 +174,7 @@ def test_an_unpicklable_exception_keeps_its_frames(custom, runtime, tmp_path):
     assert "in late_metric" in (tmp_path / "run" / "tracebacks.txt").read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", BROKEN)
 def test_python_shows_the_frames_and_debug_mode_raises_the_exception(custom, kind, tmp_path):
     with pytest.raises(Exception, match="boom") as raised:
@@ -188,12 +195,14 @@ def test_the_command_line_shows_a_module_that_fails_on_import(user_module, tmp_p
         main(["run", str(file), "--debug"])
 
 
+@pytest.mark.ci
 def test_debug_mode_makes_no_second_attempt(custom, tmp_path):
     with pytest.raises(RuntimeError, match="shapes"):
         run(custom(training={"fit": "debugged:bad_call"}), tmp_path / "run", debug=True)
     assert sys.modules["debugged"].calls == [(16, True, True)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", [{}, {"outputs": 1}, {"outputs": 1, "squash": True}])
 def test_debug_mode_trains_the_same_model_without_trials(custom, model, tmp_path):
     result = run(custom("processes", model), tmp_path / "debug", debug=True)
@@ -204,6 +213,7 @@ def test_debug_mode_trains_the_same_model_without_trials(custom, model, tmp_path
     assert result.sha256 == run(custom(model=model), tmp_path / "normal").sha256
 
 
+@pytest.mark.ci
 def test_debug_mode_keeps_the_scalars_of_compute_loss(custom, tmp_path):
     result = run(custom(training={"compute_loss": "debugged:compute_loss"}), tmp_path / "run", debug=True)
     assert "size" in result.metrics
@@ -219,6 +229,8 @@ def test_debug_mode_is_refused_with_incompatible_options(custom, tmp_path, capsy
     assert "new run" in capsys.readouterr().err
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["serial"])
 @EVERYWHERE
 def test_quitting_the_debugger_stops_the_run(custom, runtime, tmp_path):
     with pytest.raises(RunStopped) as raised:
@@ -227,6 +239,8 @@ def test_quitting_the_debugger_stops_the_run(custom, runtime, tmp_path):
     assert issubclass(bdb.BdbQuit, Exception)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("debug", [False, True])
 @pytest.mark.parametrize(
     "tables",

@@ -64,6 +64,8 @@ def contents(folder: Path) -> dict[str, object]:
     return {"result": {**result, "run": None, "seconds": None}, "rounds": rounds, "events": events, "models": models}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_interrupted_run_stops_early_like_an_uninterrupted_one(
     loop: str, patient: Callable[..., Experiment], tmp_path: Path
@@ -82,6 +84,7 @@ def test_an_interrupted_run_stops_early_like_an_uninterrupted_one(
     assert contents(tmp_path / "run") == contents(tmp_path / "whole")
 
 
+@pytest.mark.ci
 def test_the_file_of_the_best_round_holds_its_model(patient: Callable[..., Experiment], tmp_path: Path) -> None:
     result = run(patient("star"), tmp_path / "run")
     module = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
@@ -93,6 +96,7 @@ def test_the_file_of_the_best_round_holds_its_model(patient: Callable[..., Exper
     assert result.best.metrics["accuracy"] != result.metrics["accuracy"]
 
 
+@pytest.mark.ci
 def test_more_rounds_do_not_restart_a_run_that_stopped_early(
     patient: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -105,6 +109,7 @@ def test_more_rounds_do_not_restart_a_run_that_stopped_early(
     assert not missing(notes[-1], "--rounds", "ended early")
 
 
+@pytest.mark.ci
 def test_an_extended_run_stops_like_one_that_began_with_all_rounds(
     patient: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -116,6 +121,7 @@ def test_an_extended_run_stops_like_one_that_began_with_all_rounds(
     assert (longer.rounds, longer.sha256, longer.message) == (whole.rounds, whole.sha256, whole.message)
 
 
+@pytest.mark.ci
 def test_without_validation_samples_no_round_is_best(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     data = {"clients": 12, "partition": "iid", "validation": 0.0}
     result = run(tiny(data=data), tmp_path / "run")
@@ -147,7 +153,6 @@ def end_of(values: Sequence[float | None], patience: int, margin: float) -> int 
     return None
 
 
-@pytest.mark.quick
 @given(
     st.lists(st.none() | st.sampled_from([0.0, 0.25, 0.5, 1.0, 2.0, float("nan"), float("inf")])),
     st.integers(1, 5),

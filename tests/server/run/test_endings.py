@@ -16,6 +16,7 @@ from fedgen.server.run.trained import final_evaluation
 NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("ending", "tables"),
     [
@@ -23,7 +24,6 @@ NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
         ("rejections", {"aggregation": {"norm_limit": 1e-9}}),
     ],
 )
-@pytest.mark.extra
 def test_an_early_end_evaluates_the_saved_model(ending, tables, tiny, run_in):
     result = run_in(tiny(federation={"rounds": 40, "evaluate_every": 100}, **tables))
     *earlier, last = result.records
@@ -32,6 +32,7 @@ def test_an_early_end_evaluates_the_saved_model(ending, tables, tiny, run_in):
     assert last.metrics["loss"] == pytest.approx(result.saved_metrics["loss"])
 
 
+@pytest.mark.ci
 def test_unlearning_follows_early_stopping(tiny, run_in, monkeypatch):
     monkeypatch.setattr(unlearning, "unlearn_backdoors", lambda model, row, *_: 0 * row)
     result = run_in(tiny(federation={"rounds": 9, "stop": NEVER_BETTER}, aggregation={"unlearning_samples": 20}))
@@ -40,7 +41,7 @@ def test_unlearning_follows_early_stopping(tiny, run_in, monkeypatch):
     assert result.metrics["loss"] == pytest.approx(2.302585)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_delivering_the_last_messages_does_not_undo_the_stop(tiny, run_in):
     experiment = fedgen.Experiment(
         experiment={"seed": 2},
@@ -112,7 +113,8 @@ INTERRUPTIONS = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["gossip"])
 @pytest.mark.usefixtures("brief_features")
 @pytest.mark.parametrize("case", INTERRUPTIONS)
 def test_an_interrupted_run_evaluates_its_last_round(case, interrupted, tiny, run_in):
@@ -127,7 +129,7 @@ def test_an_interrupted_run_evaluates_its_last_round(case, interrupted, tiny, ru
     assert [record.evaluated for record in resumed.records] == [False, True, False, True, True]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "interrupt", [press_ctrl_c, raising(StopRequested), raising(TaskFailed)], ids=["slow", "debugger", "lost task"]
 )
@@ -141,7 +143,7 @@ def test_a_run_that_cannot_evaluate_says_that_its_metrics_are_older(interrupt, i
     assert not is_warned(fedgen.resume(result.folder))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_stopped_run_does_not_evaluate_a_state_that_would_fill_the_memory(interrupted, monkeypatch):
     monkeypatch.setattr(final_evaluation, "free_bytes", lambda: 100)
     result = interrupted(press_ctrl_c)
@@ -149,7 +151,7 @@ def test_a_stopped_run_does_not_evaluate_a_state_that_would_fill_the_memory(inte
     assert is_warned(result)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_second_ctrl_c_during_the_evaluation_leaves_a_result(interrupted, monkeypatch, tmp_path):
     monkeypatch.setattr(StarLoop, "evaluate_committed", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
@@ -167,7 +169,7 @@ def test_a_stop_is_postponed_only_up_to_the_limit():
         assert interrupt.is_due
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("last_score", "is_better"), [(1.0, True), (0.5, False)])
 def test_an_interrupted_run_says_if_its_last_model_beats_the_best(last_score, is_better, interrupted):
     def evaluate(model, loader, context):
@@ -178,7 +180,7 @@ def test_an_interrupted_run_says_if_its_last_model_beats_the_best(last_score, is
     assert any("best.safetensors" in warning for warning in fedgen.Result.open(result.folder).warnings) == is_better
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_metrics_of_the_setup_phase_are_called_older(tiny, tmp_path, monkeypatch):
     class StopAfterOneRound(fedgen.Observer):
         def round(self, record):
@@ -195,7 +197,7 @@ def test_metrics_of_the_setup_phase_are_called_older(tiny, tmp_path, monkeypatch
     assert any("measured before training" in warning for warning in raised.value.result.warnings)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_mean_model_does_not_stand_in_for_peers_that_only_workers_can_evaluate(interrupted, monkeypatch):
     monkeypatch.setattr(final_evaluation.FinalEvaluation, "_evaluate_last_round", Mock())
     result = interrupted(press_ctrl_c, **GOSSIP | {"data": {"clients": 4, "validation": 0.2}})
@@ -205,7 +207,7 @@ def test_the_mean_model_does_not_stand_in_for_peers_that_only_workers_can_evalua
     assert result.best.saved_metrics
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_no_test_loop_begins_after_the_time_limit(interrupted, monkeypatch):
     def evaluate(model, loader, context):
         return {"accuracy": 0.5}
@@ -219,7 +221,7 @@ def test_no_test_loop_begins_after_the_time_limit(interrupted, monkeypatch):
     assert (result.metrics["accuracy"], result.saved_metrics) == (0.75, None)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_failed_run_says_that_it_is_evaluating(interrupted):
     with patch.object(Observers, "doing") as doing:
         interrupted(raising(fedgen.FedgenError))

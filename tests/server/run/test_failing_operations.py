@@ -138,7 +138,8 @@ def home(tmp_path, monkeypatch):
     sys.modules.pop("scaled_mean", None)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["NewRun-once"])
 @pytest.mark.usefixtures("tolerating_bugs")
 @pytest.mark.parametrize("kind", ERRORS)
 @pytest.mark.parametrize("scenario", [NewRun, Resume, RestartedSweep])
@@ -173,7 +174,8 @@ def test_a_failed_operation_changes_no_result(home, scenario, kind):
     assert not wrong
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["stat"])
 @pytest.mark.parametrize("operation", ["stat", "open"])
 def test_an_input_that_may_not_be_read_for_a_while_repeats_no_run(home, operation):
     case = RestartedSweep(home)
@@ -230,7 +232,7 @@ def test_a_comparison_leaves_out_no_run_in_an_outage(home, hidden):
         read_runs([home / "runs"])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_one_failed_read_does_not_end_a_resume(home):
     case = Resume(home)
     saved = shutil.copytree(case.folder, home.with_name("saved"))

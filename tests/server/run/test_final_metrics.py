@@ -60,6 +60,8 @@ def broken(registered: Callable[..., Any]) -> Callable[..., Experiment]:
     return make
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("value", "word"), [(math.nan, "NaN"), (math.inf, "Infinity"), (-math.inf, "-Infinity")])
 def test_a_loss_that_is_not_finite_is_reported_and_degrades(
@@ -87,6 +89,7 @@ def test_a_metric_that_is_not_finite_only_warns(value, reported, broken, tiny, r
     assert any("odd" in warning for warning in result.warnings)
 
 
+@pytest.mark.ci
 def test_a_training_loss_that_is_not_finite_names_the_honest_clients(
     registered: Callable[..., Any], tiny: Any, run_in: Callable[..., Result]
 ) -> None:
@@ -109,6 +112,7 @@ def test_a_training_loss_that_is_not_finite_names_the_honest_clients(
         assert math.isnan(result.metrics["train_loss"] or 0.0)
 
 
+@pytest.mark.ci
 def test_the_loss_of_an_attacker_is_ignored(
     registered: Callable[..., Any], tiny: Any, run_in: Callable[..., Result]
 ) -> None:
@@ -127,6 +131,7 @@ def test_the_loss_of_an_attacker_is_ignored(
     assert math.isfinite(result.metrics["train_loss"] or math.nan)
 
 
+@pytest.mark.ci
 def test_a_round_without_admitted_clients_has_no_training_loss(tiny: Any, run_in: Callable[..., Result]) -> None:
     """Undefined, which is null and neither an old value nor an event of its own."""
     result = run_in(tiny(aggregation={"norm_limit": 1e-12}))
@@ -138,6 +143,7 @@ def test_a_round_without_admitted_clients_has_no_training_loss(tiny: Any, run_in
     assert math.isfinite(result.metrics["loss"] or math.nan)
 
 
+@pytest.mark.ci
 def test_a_tick_in_which_nobody_trained_has_no_training_loss(tiny: Any, run_in: Callable[..., Result]) -> None:
     """Trainings of four ticks end in ticks 4, 8, ...; the fifth tick is the last, and none ends in the sixth."""
     federation = {"mode": "gossip", "rounds": 6, "evaluate_every": 1}
@@ -147,6 +153,7 @@ def test_a_tick_in_which_nobody_trained_has_no_training_loss(tiny: Any, run_in: 
     assert result.metrics["accuracy"] is not None
 
 
+@pytest.mark.ci
 def test_a_stopped_run_reports_its_last_evaluated_round(tiny: Any, run_in: Callable[..., Result]) -> None:
     whole = run_in(tiny(federation={"rounds": 4, "evaluate_every": 2}), "whole")
     folder = whole.folder.parent / "run"
@@ -176,6 +183,7 @@ def test_the_log_stores_nan_and_infinity_as_strings() -> None:
     assert strict({"a": [math.nan, (-math.inf, 1.5)], "b": None}) == {"a": ["NaN", ["-Infinity", 1.5]], "b": None}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_a_gossip_without_rounds_is_evaluated(clock: str, tiny: Any, run_in: Callable[..., Result]) -> None:
     """Heads in closed form: what the exchange before training made is all there is."""
@@ -185,6 +193,7 @@ def test_a_gossip_without_rounds_is_evaluated(clock: str, tiny: Any, run_in: Cal
     assert result.round_numbers.tolist() == [-1]
 
 
+@pytest.mark.ci
 def test_a_metric_declares_which_way_is_better(
     registered: Callable[..., Any], tiny: Any, run_in: Callable[..., Result]
 ) -> None:
@@ -220,6 +229,7 @@ def test_every_builtin_loss_and_metric_declares_its_direction(tiny: Any) -> None
             assert isinstance(getattr(measure, "lower_is_better", None), bool), f"{kind} {name}"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_exceeding_the_byzantine_bound_in_an_inbox_is_an_event(
     clock: str, tiny: Any, run_in: Callable[..., Result]

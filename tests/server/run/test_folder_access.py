@@ -11,6 +11,7 @@ from fedgen.server.pools.verification import verdicts
 from fedgen.server.run import start
 
 
+@pytest.mark.ci
 def test_a_run_works_without_file_locks(tiny, tmp_path):
     with patch("fcntl.flock", side_effect=OSError(errno.ENOSYS, "Function not implemented")):
         assert run(tiny(), tmp_path / "run").state == "completed"
@@ -28,6 +29,7 @@ def test_a_study_shares_its_verdicts_without_file_locks(tmp_path):
         verdicts.VERDICT_FOLDER.reset(token)
 
 
+@pytest.mark.ci
 def test_a_run_that_was_killed_among_its_first_files_starts_again(tiny, tmp_path):
     with patch.object(start, "partition_record", side_effect=SystemExit), pytest.raises(SystemExit):
         run(tiny(), tmp_path / "run", resume=True)
@@ -43,6 +45,7 @@ def test_the_users_own_files_are_not_taken_for_those(tiny, tmp_path):
     assert (tmp_path / "experiment.toml").read_text() == "{}"
 
 
+@pytest.mark.ci
 def test_a_slow_job_leaves_a_run_alone_that_has_finished_meanwhile(tiny, tmp_path):
     make_folder = start.run_folder.make
     logs = []

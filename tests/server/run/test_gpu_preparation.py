@@ -105,6 +105,7 @@ def encoding_on_cpu(monkeypatch):
         yield
 
 
+@pytest.mark.release
 def test_a_worker_encodes_each_sample_once_in_parts(experiment, worker_calls, passes, monkeypatch, tmp_path):
     whole = coordinator_of(experiment.replace(runtime={"backend": "serial", "data_dir": str(tmp_path)})).dataset
     assert not worker_calls
@@ -179,6 +180,7 @@ def edit_sample(folder):
     save_samples(folder, x.numpy())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("version", ["0.7", "current"])
 @pytest.mark.parametrize("standardise", [False, True])
 def test_embeddings_from_another_device_resume_and_edited_samples_do_not(

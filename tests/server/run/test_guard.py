@@ -33,6 +33,7 @@ def run_actions(actions: str) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("actions", "code"),
     [
@@ -47,6 +48,7 @@ def test_exit_codes_are_those_of_the_command(actions: str, code: int) -> None:
     assert run_actions(actions) == (code, "")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("action", "reason"),
     [
@@ -61,6 +63,7 @@ def test_a_lost_run_is_named_with_what_ended_it(action: str, reason: str) -> Non
     assert output.startswith(f"a run {reason}")
 
 
+@pytest.mark.ci
 def test_the_process_of_a_run_ends_with_its_guard() -> None:
     command = [sys.executable, "-c", PROGRAM.format(actions="print(os.getpid(), flush=True); time.sleep(60)")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as guard:
@@ -73,7 +76,7 @@ def test_the_process_of_a_run_ends_with_its_guard() -> None:
         assert time.monotonic() < deadline
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_killed_run_resumes_to_the_same_hash(tmp_path: Path) -> None:
     file, folder = tmp_path / "experiment.toml", tmp_path / "a run"
     file.write_text('[data]\nclients = 20\n[model]\nname = "logistic"\n[federation]\nrounds = 100000\n')

@@ -18,6 +18,7 @@ def broken(federation, tables=(), **parameters):
     return experiment(training={"method": method}, federation=federation, **dict(tables))
 
 
+@pytest.mark.ci
 def test_the_last_line_the_report_and_the_table_count_honest_clients_only(run_in):
     result = run_in(broken({"rounds": 3}, {"byzantine": {"attack": "sign_flip", "clients": [0]}}, broken=2))
     assert result.state == "completed"
@@ -29,6 +30,7 @@ def test_the_last_line_the_report_and_the_table_count_honest_clients_only(run_in
     assert any("rejected" in sentence for sentence in remarks(table))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("federation", "tables", "rounds"),
     [
@@ -47,9 +49,11 @@ def test_a_run_without_admitted_updates_ends_early(run_in, federation, tables, r
     assert all(words in result.message for words in ("all updates were rejected", "finite"))
 
 
+@pytest.mark.ci
 def test_the_count_of_rounds_without_admitted_updates_survives_a_resume(run_in):
     assert resume(run_in(broken({"rounds": 3})).folder, rounds=20).rounds == 5
 
 
+@pytest.mark.ci
 def test_a_run_that_recovers_continues(run_in):
     assert run_in(broken({"rounds": 7}, until=4)).rounds == 7

@@ -48,6 +48,7 @@ def without_seconds(folder: Path) -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.ci
 def test_folder_of_a_completed_run(tmp_path: Path) -> None:
     result = run(tiny(tracking={"report": True}), tmp_path / "run")
     assert (result.state, result.exit_code, result.rounds) == ("completed", 0, 6)
@@ -80,6 +81,7 @@ def test_folder_of_a_completed_run(tmp_path: Path) -> None:
     assert [len(event["clients"]) for event in admitted] == [5] * 6
 
 
+@pytest.mark.ci
 def test_history_is_arrays(tmp_path: Path) -> None:
     result = run(tiny(federation={"evaluate_every": 4}), tmp_path / "run")
     accuracy = result.history["accuracy"]
@@ -88,13 +90,13 @@ def test_history_is_arrays(tmp_path: Path) -> None:
     assert accuracy[-1] == result.metrics["accuracy"]
 
 
+@pytest.mark.ci
 def test_model_file_loads_into_a_plain_module(tmp_path: Path) -> None:
     result = run(tiny(), tmp_path / "run")
     module = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
     module.load_state_dict(load_file(result.folder / "model.safetensors"))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("played", [1, 2, 3, 5])
 def test_lengthened_run_equals_a_whole_one(tmp_path: Path, played: int) -> None:
     whole = run(tiny(), tmp_path / "whole")
@@ -104,12 +106,14 @@ def test_lengthened_run_equals_a_whole_one(tmp_path: Path, played: int) -> None:
     assert without_seconds(tmp_path / "part") == without_seconds(tmp_path / "whole")
 
 
+@pytest.mark.ci
 def test_resume_of_a_completed_run_changes_nothing(tmp_path: Path) -> None:
     first = run(tiny(), tmp_path / "run")
     again = resume(tmp_path / "run")
     assert (again.state, again.sha256, again.metrics) == (first.state, first.sha256, first.metrics)
 
 
+@pytest.mark.ci
 def test_a_block_given_up_in_the_round_that_failed_the_run_is_tried_again(tmp_path: Path) -> None:
     whole = run(tiny(), tmp_path / "whole")
     run(tiny(rounds=3), tmp_path / "run")
@@ -119,6 +123,7 @@ def test_a_block_given_up_in_the_round_that_failed_the_run_is_tried_again(tmp_pa
     assert (result.state, result.sha256) == ("completed", whole.sha256)
 
 
+@pytest.mark.ci
 def test_resume_without_any_checkpoint_starts_over(tmp_path: Path) -> None:
     whole = run(tiny(), tmp_path / "run")
     for path in (tmp_path / "run" / "checkpoints").iterdir():
@@ -128,7 +133,6 @@ def test_resume_without_any_checkpoint_starts_over(tmp_path: Path) -> None:
     assert len(read_lines(tmp_path / "run" / "metrics.jsonl")) == 6
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("damage", ["cut", "flipped", "empty", "other round"])
 def test_damaged_checkpoint_falls_back(tmp_path: Path, damage: str) -> None:
     whole = run(tiny(), tmp_path / "run")
@@ -149,6 +153,7 @@ def test_damaged_checkpoint_falls_back(tmp_path: Path, damage: str) -> None:
     assert "round-000006.safetensors is damaged" in event["reason"]
 
 
+@pytest.mark.ci
 def test_all_checkpoints_damaged_is_an_error(tmp_path: Path) -> None:
     run(tiny(), tmp_path / "run")
     for path in (tmp_path / "run" / "checkpoints").iterdir():
@@ -157,7 +162,6 @@ def test_all_checkpoints_damaged_is_an_error(tmp_path: Path) -> None:
         resume(tmp_path / "run")
 
 
-@pytest.mark.quick
 def test_resume_refuses_another_experiment(tmp_path: Path) -> None:
     run(tiny(), tmp_path / "run")
     with pytest.raises(SettingError, match="no longer describe the experiment"):
@@ -166,6 +170,7 @@ def test_resume_refuses_another_experiment(tmp_path: Path) -> None:
         resume(tmp_path / "run", rounds=3)
 
 
+@pytest.mark.ci
 def test_resume_refuses_other_data(tmp_path: Path) -> None:
     run(tiny(), tmp_path / "run")
     path = tmp_path / "run" / "environment.json"
@@ -176,6 +181,7 @@ def test_resume_refuses_other_data(tmp_path: Path) -> None:
         resume(tmp_path / "run")
 
 
+@pytest.mark.ci
 def test_a_run_folder_has_one_owner(tmp_path: Path) -> None:
     from fedgen.server.store.run_folder import lock_folder
 
@@ -184,7 +190,6 @@ def test_a_run_folder_has_one_owner(tmp_path: Path) -> None:
         resume(tmp_path / "run")
 
 
-@pytest.mark.quick
 def test_too_few_admitted_updates_skip_the_round(tmp_path: Path) -> None:
     result = run(tiny(aggregation={"norm_limit": 1e-9}), tmp_path / "run")
     assert (result.state, result.exit_code, result.rounds) == ("degraded", 3, 5)  # it ends early
@@ -221,6 +226,7 @@ class Heard(Observer):
         self.said.append(end_line(replace(result, seconds=2.0, metrics={})))
 
 
+@pytest.mark.ci
 def test_messages_of_a_stop_and_a_resume(tmp_path: Path) -> None:
     folder, heard = tmp_path / "my run", Heard(stop=True)
     with pytest.raises(RunStopped):
@@ -237,6 +243,7 @@ def test_messages_of_a_stop_and_a_resume(tmp_path: Path) -> None:
     assert again.said[-1] == f"✓ completed after 6 rounds in 2.0 s (report: {folder}/report.html)"
 
 
+@pytest.mark.ci
 def test_ctrl_c_ends_a_loop_of_runs_after_completing_the_folder(tmp_path: Path) -> None:
     def loop() -> None:
         for seed in range(3):
@@ -248,6 +255,7 @@ def test_ctrl_c_ends_a_loop_of_runs_after_completing_the_folder(tmp_path: Path) 
     assert states == {"0": "completed", "1": "stopped"}
 
 
+@pytest.mark.ci
 def test_a_signal_that_is_forwarded_after_the_run_has_ended_is_no_second_request(tmp_path: Path) -> None:
     with signals.ending_at_once():
         with pytest.raises(RunStopped):
@@ -273,7 +281,8 @@ def wait_for_rounds(folder: Path, rounds: int, process: subprocess.Popen[str]) -
         time.sleep(0.02)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["to the command"])
 @pytest.mark.parametrize(
     ("send", "number"),
     [(os.kill, signal.SIGINT), (os.killpg, signal.SIGTERM)],
@@ -291,6 +300,7 @@ def test_signal_ends_cleanly(tmp_path: Path, send: Callable[[int, int], None], n
     assert_continues(tmp_path / "run", last["rounds"])
 
 
+@pytest.mark.ci
 def test_killed_driver_resumes_to_the_same_hash(tmp_path: Path) -> None:
     process = start_command(tmp_path / "run", **{"runtime.checkpoint_every": 7})
     wait_for_rounds(tmp_path / "run", 20, process)
@@ -312,6 +322,7 @@ def assert_continues(folder: Path, rounds_done: int) -> None:
     assert len(read_lines(folder / "metrics.jsonl")) == rounds_done + 5
 
 
+@pytest.mark.ci
 def test_runs_started_at_the_same_time_get_separate_folders(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -332,7 +343,7 @@ class Net(nn.Sequential):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("engine", ["reference", "sequential"])
 def test_runs_in_threads_have_the_hash_of_runs_one_by_one(
     engine: str, tiny: Callable[..., Experiment], tmp_path: Path, user_module: Callable[[str, str], Path]
@@ -349,6 +360,7 @@ def test_runs_in_threads_have_the_hash_of_runs_one_by_one(
     assert [result.sha256 for result in results] == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["metrics.jsonl", "events.jsonl"])
 def test_a_log_that_cannot_be_read_is_named(
     name: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -360,6 +372,7 @@ def test_a_log_that_cannot_be_read_is_named(
         resume(folder, rounds=5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -393,6 +406,7 @@ def test_the_command_is_recorded_as_it_can_be_typed(arguments: list[str], record
     assert environment._command(arguments) == recorded
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "remedy"), [("spsa", "raise federation.rounds or training.method.samples"), ("fedrep", "client_test")]
 )
@@ -407,6 +421,7 @@ def test_a_method_with_nothing_set_learns_or_says_why_not(
     assert remedy in read_lines(result.folder / "events.jsonl")[-1]["reason"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("method", "earlier_default"), [("spsa", {"eps": 0.001}), ("ggeur", {"penalty": 0.03})])
 def test_a_run_keeps_its_value_if_the_default_has_become_auto(method, earlier_default, tmp_path):
     def experiment_with(parameters):
@@ -426,6 +441,7 @@ def test_a_run_keeps_its_value_if_the_default_has_become_auto(method, earlier_de
     assert resumed.sha256 == uninterrupted.sha256
 
 
+@pytest.mark.ci
 def test_auto_does_not_stand_for_another_choice_of_a_stored_run(tiny, tmp_path):
     def experiment_with(policy):
         return tiny(aggregation={"wrappers": [{"name": "variance_correction", "policy": policy}]})

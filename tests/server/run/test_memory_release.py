@@ -20,6 +20,7 @@ def no_collection():
     gc.enable()
 
 
+@pytest.mark.ci
 def test_a_loop_over_run_does_not_keep_the_data_of_each(tiny, tmp_path, monkeypatch, no_collection):
     loaded, check = [], Dataset.__post_init__
     monkeypatch.setattr(Dataset, "__post_init__", lambda data: loaded.append(weakref.ref(data)) or check(data))

@@ -1,6 +1,6 @@
 """Runs in a notebook: cards, the live view, parts that `__main__` defines, errors in one line.
 
-The tests marked `notebook` execute notebooks; `make extratest` runs them.
+The tests with `needs("notebook")` execute notebooks.
 """
 
 import pickle
@@ -37,6 +37,7 @@ def result(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFac
     return run(tiny(federation={"rounds": 3}), tmp_path_factory.mktemp("runs") / "<run>")
 
 
+@pytest.mark.ci
 def test_a_result_shows_itself_as_a_card(result: Result) -> None:
     card = ElementTree.fromstring(result._repr_html_())  # well-formed
     words = "".join(card.itertext())
@@ -105,6 +106,7 @@ def test_the_live_view_of_a_study_limits_the_output_of_workers(tmp_path: Path, m
     assert "line 0" not in shown[-1]
 
 
+@pytest.mark.ci
 def test_a_study_that_is_stopped_raises(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +151,7 @@ assert run(experiment, "run").state == "completed"
 """
 
 
+@pytest.mark.ci
 def test_components_defined_in_a_script_are_used_and_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its source is a module, without what the parts do not use; a resume elsewhere says where it is."""
     main = ModuleType("__main__")
@@ -220,7 +223,8 @@ def executed(notebook: Any, folder: Path) -> Any:
     ).execute()
 
 
-@pytest.mark.notebook
+@pytest.mark.release
+@pytest.mark.needs("notebook")
 @pytest.mark.filterwarnings("ignore")
 def test_the_example_leads_from_arrays_to_a_figure(tmp_path: Path) -> None:
     nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install '.[notebook]'")
@@ -291,9 +295,8 @@ for seed in range(3):
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.notebook
+@pytest.mark.release
+@pytest.mark.needs("notebook")
 @pytest.mark.filterwarnings("ignore")
 def test_a_notebook_defines_custom_components_and_can_be_interrupted(tmp_path: Path) -> None:
     nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install '.[notebook]'")

@@ -39,15 +39,9 @@ def parameters():
     for name, case in CASES.items():
         in_ci = ["serial", "processes", "ray", "collective"] if name in ON_EVERY_BACKEND else case.in_ci.split()
         for backend in dict.fromkeys(["serial", "processes", "ray", *in_ci]):
-            marks = [pytest.mark.ray] if backend in ("ray", "collective") else []
-            if (name, backend) in QUICK:
-                marks.append(pytest.mark.quick)
-            elif backend in in_ci:
-                marks.append(pytest.mark.extra)
-            elif backend in ("serial", "processes"):
-                marks.append(pytest.mark.slow)
-            else:  # the release test has each case on Ray in the test of the number of workers
-                marks += [pytest.mark.slow, pytest.mark.whole_product]
+            marks = [pytest.mark.needs("ray")] if backend in ("ray", "collective") else []
+            if (name, backend) not in QUICK:
+                marks.append(pytest.mark.ci if backend in in_ci else pytest.mark.release)
             yield pytest.param(name, backend, marks=marks)
 
 
@@ -64,6 +58,48 @@ def outcome(result):
     return result.state, result.sha256, result.client_sha256, rounds, clients.exists() and clients.read_text()
 
 
+@pytest.mark.release(
+    unless=[
+        "mean under none-serial",
+        "mean under none-ray",
+        "median under sign_flip-serial",
+        "auto-serial",
+        "learned weights under gradient ascent-ray",
+        "gradient ascent in gossip-ray",
+        "sgd with sgd on deferred-serial",
+        "sgd with sgd on planar-serial",
+        "sgd with sgd on sequential-serial",
+        "sgd with sgd on vmap-serial",
+        "worker momentum-serial",
+        "feddyn-serial",
+        "ditto-serial",
+        "local-serial",
+        "gossip-serial",
+        "gossip, median-serial",
+        "gossip, corrected-serial",
+        "gossip, corrected-processes",
+        "gossip, corrected-collective",
+        "gossip, epidemic-serial",
+        "exact diffusion-processes",
+        "exact diffusion, robust and lossy-serial",
+        "delta sum-serial",
+        "timed spsa-processes",
+        "ggeur, gathered-serial",
+        "ggeur, bounded, flag-serial",
+        "ggeur, bounded, flag-ray",
+        "ggeur, trimmed mean-serial",
+        "ggeur in ticks-serial",
+        "fedsyn-processes",
+        "fedsyn-collective",
+        "fedsyn, BatchNorm-serial",
+        "fedsyn, LoRA-serial",
+        "fedsyn in gossip, robust Gaussian start-collective",
+        "shared spsa-serial",
+        "shared spsa-ray",
+        "shared spsa in gossip-collective",
+        "own algorithm-processes",
+    ]
+)
 @pytest.mark.parametrize(("name", "backend"), list(parameters()))
 def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
     expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"
@@ -81,7 +117,7 @@ def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, referenc
     assert outcome(resume(folder)) == outcome(expected)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name", ["median under sign_flip", "gossip, lossy", "ticks, push_pull, median", "ggeur, summed"]
 )
@@ -92,9 +128,9 @@ def test_a_completed_run_that_is_given_more_rounds_equals_the_longer_run(name, r
     assert (longer.sha256, longer.client_sha256) == (expected.sha256, expected.client_sha256)
 
 
-@pytest.mark.slow
-@pytest.mark.ray
-@pytest.mark.short(name="median under sign_flip")
+@pytest.mark.ci
+@pytest.mark.release(unless=["median under sign_flip"])
+@pytest.mark.needs("ray")
 @pytest.mark.parametrize("name", CASES)
 def test_the_number_of_workers_may_change_with_a_resume(name, reference, tmp_path):
     experiment, expected = CASES[name].experiment(), outcome(reference(name))
@@ -110,13 +146,13 @@ def test_the_work_is_spread_over_blocks():
     assert len(Federation(CASES["mean under none"].experiment()).cohort(0, everyone=False)) == 3
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_different_experiments_have_different_hashes(reference):
     assert len({reference(name).sha256 for name in RULES}) == len(RULES)
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_a_flower_app(tmp_path, monkeypatch):
     app = write_app(tmp_path / "app", monkeypatch)
     settings = {"training.method.run_config": {"noise": 0.1, "fraction": 0.8}, "tracking.report": False}

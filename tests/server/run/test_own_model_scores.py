@@ -28,6 +28,7 @@ def accuracy(model, x, y):
     return float((model.eval()(x).argmax(1) == y).double().mean())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("tables", "attack", "metric"),
     [
@@ -46,17 +47,20 @@ def test_the_attack_is_rated_on_the_honest_clients_own_models(tables, attack, me
     assert leading_metric(result.metrics).endswith("accuracy")
 
 
+@pytest.mark.ci
 def test_the_report_says_on_which_models_it_measures_durability(tiny, run_in):
     byzantine = {"clients": [0], "attack": "backdoor", "stop": 0}
     result = run_in(tiny(training={"method": "ditto"}, byzantine=byzantine, federation={"cohort": 1.0}))
     assert "backdoor in the clients' own models" in durability_sentence(RunFolder(result.folder))
 
 
+@pytest.mark.ci
 def test_a_global_model_has_only_its_own_rate(tiny, run_in):
     result = run_in(tiny(data={"client_test": 0.2}, byzantine={"clients": [0], "attack": "backdoor"}))
     assert "client_backdoor_rate" not in result.metrics
 
 
+@pytest.mark.release
 def test_clients_are_scored_with_their_local_statistics(tiny, run_in):
     experiment = tiny(model=LOCAL_STATISTICS, data={"client_test": 0.3}, federation={"cohort": 1.0})
     result = run_in(experiment)
@@ -70,6 +74,7 @@ def test_clients_are_scored_with_their_local_statistics(tiny, run_in):
     assert leading_metric(result.metrics) == "client_accuracy"
 
 
+@pytest.mark.release
 def test_local_statistics_count_in_validation(tiny, run_in):
     data = {"client_test": 0.2, "validation": 0.2}
     experiment = tiny(model=LOCAL_STATISTICS, data=data, federation={"cohort": 1.0})
@@ -81,6 +86,7 @@ def test_local_statistics_count_in_validation(tiny, run_in):
     assert deciding("validation_accuracy", directions(federation)) == "validation_client_sample_weighted_accuracy"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("tables", [{"federation": {"mode": "gossip"}}, {"training": {"method": "local"}}])
 def test_each_model_is_scored_on_the_common_set_with_its_local_statistics(tables, tiny, run_in):
     experiment = tiny(model=LOCAL_STATISTICS, **tables)

@@ -34,7 +34,7 @@ def test_a_task_uses_the_cluster_only_if_it_must(resources, device, runtime, exp
     assert expected == "ray" or not coordinates_on_host(experiment)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_run_and_a_sweep_complete_in_a_task_that_holds_the_last_cpu(tiny, tmp_path):
     experiment = tiny(training={"block": 1}, runtime={"backend": "auto", "worker_timeout_s": 20})
 

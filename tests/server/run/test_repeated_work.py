@@ -140,7 +140,7 @@ def test_the_packages_are_listed_again_only_after_an_installation(tmp_path, monk
     assert "second" in package_versions.package_versions(["installed_module"])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_tiny_run_makes_few_calls(tmp_path):
     run(tiny(0), tmp_path / "first")
     _, calls = count_calls(lambda: run(tiny(1), tmp_path / "second"))

@@ -17,6 +17,7 @@ def result(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFac
     return run(tiny(federation={"rounds": 3, "evaluate_every": 2}), tmp_path_factory.mktemp("runs") / "run")
 
 
+@pytest.mark.ci
 def test_a_folder_gives_what_the_run_returned(result: Result) -> None:
     again = Result.open(str(result.folder))
     assert again == result
@@ -24,6 +25,7 @@ def test_a_folder_gives_what_the_run_returned(result: Result) -> None:
     np.testing.assert_array_equal(again.history["accuracy"], result.history["accuracy"])
 
 
+@pytest.mark.ci
 def test_a_run_that_has_not_ended_has_its_rounds_so_far(result: Result, tmp_path: Path) -> None:
     killed = tmp_path / "killed"
     shutil.copytree(result.folder, killed)

@@ -67,6 +67,7 @@ class StopsEarly(fedgen.Observer):
         raise KeyboardInterrupt
 
 
+@pytest.mark.ci
 def test_a_stored_run_beyond_the_limits_resumes_but_gets_no_more_rounds(tiny, tmp_path, monkeypatch):
     topology = {"name": "erdos_renyi", "degree": 16}
     experiment = tiny(federation=GOSSIP | {"rounds": 3}, gossip={"topology": topology})
@@ -95,6 +96,7 @@ def test_too_many_combinations_are_refused(tiny, tmp_path, sweep):
         fedgen.sweep(tiny(), out=tmp_path / "study", **sweep)
 
 
+@pytest.mark.ci
 def test_a_stored_study_beyond_the_limit_continues(tiny, tmp_path, monkeypatch):
     options = {"seeds": 2, "runs_at_once": 1, "progress": False}
     fedgen.sweep(tiny(), out=tmp_path / "study", **options)

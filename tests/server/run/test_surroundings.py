@@ -43,6 +43,7 @@ def flushes() -> bool:
     return bool(np.float32(1e-40) * np.float32(1.0) == 0)
 
 
+@pytest.mark.ci
 def test_a_run_restores_the_settings_of_its_process(tmp_path: Path) -> None:
     threads = torch.get_num_threads()
     try:
@@ -104,6 +105,7 @@ AROUND: dict[str, Callable[[], AbstractContextManager[object]]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(Kernels.present().stored_precisions is None, reason="this torch does not tell what is inherited")
 def test_precisions_still_inherit_after_a_run(tmp_path: Path) -> None:
     with restoring_torch_settings():
@@ -114,6 +116,8 @@ def test_precisions_still_inherit_after_a_run(tmp_path: Path) -> None:
         assert {library.fp32_precision for library in LIBRARIES} == {"tf32"}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["errors where bits may differ"])
 @pytest.mark.parametrize("around", AROUND)
 def test_the_callers_torch_settings_do_not_change_the_hash(around: str, tmp_path: Path) -> None:
     expected = run(small(), tmp_path / "plain")
@@ -156,7 +160,7 @@ assert not any(federation() for federation in begun)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_first_run_of_a_process_frees_its_memory(tmp_path: Path) -> None:
     """At once: on a GPU, the next run needs it before Python collects garbage."""
     done = subprocess.run([sys.executable, "-c", MEMORY, str(tmp_path / "run")], capture_output=True, text=True)
@@ -186,7 +190,7 @@ print(result.sha256)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_earlier_ray_import_and_foreign_ray_variables_do_not_change_the_hash(tmp_path: Path) -> None:
     """As in a notebook: an event loop runs.  Addresses and tokens that others have set are of other clusters."""
     others = {"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "of-another-cluster", "RAY_ADDRESS": "127.0.0.1:9"}
@@ -200,7 +204,7 @@ def test_an_earlier_ray_import_and_foreign_ray_variables_do_not_change_the_hash(
     assert done.stdout.split()[-1] == run(small(), tmp_path / "serial").sha256
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sigterm_while_ray_starts_ends_the_run_as_documented(tmp_path: Path) -> None:
     file, folder = tmp_path / "experiment.toml", tmp_path / "run"
     file.write_text('[data]\nclients = 20\n[model]\nname = "logistic"\n[tracking]\nreport = false\n')
@@ -232,7 +236,7 @@ class Slow:
 """
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_sigterm_while_data_load_ends_the_command(tmp_path: Path) -> None:
     (tmp_path / "slow_data.py").write_text(SLOW_DATA)
     (tmp_path / "experiment.toml").write_text('[data]\ndataset = "slow_data:Slow"\n')
@@ -263,6 +267,7 @@ def losing(times: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StarLoop, "run_round", run_or_lose_round)
 
 
+@pytest.mark.ci
 def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = run(small(), tmp_path / "whole")
     losing(MAX_ROUND_RETRIES, monkeypatch)

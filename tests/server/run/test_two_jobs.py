@@ -46,6 +46,7 @@ def no_locks(monkeypatch):
     monkeypatch.setattr("fedgen.server.store.per_client.client_store.PACKED_BYTES", 0)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("round", [2, 4, 5], ids=["before a round", "before a checkpoint", "before the result"])
 def test_the_older_job_ends_and_leaves_the_newer_ones_files(no_locks, tmp_path, round):
     folder, written = tmp_path / "run", {}
@@ -61,6 +62,7 @@ def test_the_older_job_ends_and_leaves_the_newer_ones_files(no_locks, tmp_path, 
     assert fedgen.Result.open(folder).sha256 == fedgen.run(experiment(7), tmp_path / "alone", progress=False).sha256
 
 
+@pytest.mark.ci
 def test_a_refused_job_and_the_commands_that_read_end_no_job(no_locks, tmp_path):
     folder = tmp_path / "run"
 
@@ -104,6 +106,7 @@ def test_a_reader_that_holds_the_lock_for_a_moment_refuses_no_job(tmp_path):
             assert run_folder.is_in_use(tmp_path)
 
 
+@pytest.mark.ci
 def test_an_older_study_begins_no_further_run(no_locks, tmp_path, monkeypatch):
     from fedgen.server.study.execution import process_loop
 
@@ -124,6 +127,7 @@ def test_an_older_study_begins_no_further_run(no_locks, tmp_path, monkeypatch):
     assert files_in(tmp_path) == written
 
 
+@pytest.mark.ci
 def test_only_the_ray_folder_of_a_dead_process_is_removed(tmp_path):
     folder = fedgen.run(experiment(2), tmp_path / "run", progress=False).folder
     of_original = run_folder.ray_home.__wrapped__()  # as if a copy of its run were resumed

@@ -79,7 +79,7 @@ def exported(star: Path, tmp_path: Path) -> Path:
     return fedgen.export(star, tmp_path / "exported")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_folder_holds_tensors_a_program_and_a_card(star: Path, exported: Path) -> None:
     names = {"card.json", "generator.safetensors", "generator.pt2", "generator.py"}
     assert {path.name for path in exported.iterdir()} == {*names, "README.md"}
@@ -100,7 +100,7 @@ def test_the_folder_holds_tensors_a_program_and_a_card(star: Path, exported: Pat
         assert card["files"][name] == {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_tensors_are_those_of_the_state(star: Path, exported: Path) -> None:
     source = generators_of_run(star)
     generator = load_file(exported / "generator.safetensors")
@@ -115,7 +115,7 @@ def test_tensors_are_those_of_the_state(star: Path, exported: Path) -> None:
     }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_plain_torch_loads_the_generator(exported: Path) -> None:
     card = json.loads((exported / "card.json").read_text())
     parameters = {name: value for name, value in card["networks"].items() if name != "name"}
@@ -125,7 +125,7 @@ def test_plain_torch_loads_the_generator(exported: Path) -> None:
     assert module(torch.zeros(2, 8), torch.tensor([0, 1])).shape == (2, 1, 8, 8)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_it_loads_without_data_ray_and_flower_and_gives_the_samples_of_the_run(
     star: Path, exported: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,8 +140,8 @@ def test_it_loads_without_data_ray_and_flower_and_gives_the_samples_of_the_run(
     np.testing.assert_array_equal(fedgen.sample(exported, 30).y, fedgen.sample(star, 30).y)
 
 
-@pytest.mark.slow
-@pytest.mark.short(method="servergen")
+@pytest.mark.ci
+@pytest.mark.release(unless=["servergen"])
 @pytest.mark.parametrize(
     ("method", "mode"),
     [
@@ -169,7 +169,7 @@ def test_every_trainer_is_exported(method: str | dict[str, Any], mode: str, tmp_
     assert ("whether a given sample was among them" in (folder / "README.md").read_text()) == ("keep" in method)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_custom_networks_are_named_and_executed_only_on_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -190,7 +190,7 @@ def test_custom_networks_are_named_and_executed_only_on_request(
     assert main(["sample", str(folder), "--n", "5", "--own-code", "--out", str(tmp_path / "x.npz")]) == 0
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_export_loads_without_its_custom_objective(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own_losses.py").write_text("from fedgen.generative.objectives.adc import Adc as Mine")
     monkeypatch.syspath_prepend(tmp_path)
@@ -225,7 +225,8 @@ def flip(folder: Path) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["3", "5"])
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
@@ -252,7 +253,7 @@ def test_damage_is_named(damage: Callable[[Path], object], words: str, exported:
         fedgen.load_generator(exported)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_command_overwrites_no_file_and_says_how_to_sample(
     star: Path, exported: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +272,7 @@ def test_the_command_overwrites_no_file_and_says_how_to_sample(
     assert main(shlex.split(output[output.index("fedgen sample") :])[1:]) == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("method", "trained"), [("fedsyn", "lora"), (JUDGED, "lora"), (JUDGED, "biases")])
 def test_a_partly_trained_generator_loads_from_its_export(method: Any, trained: str, tmp_path: Path) -> None:
     folder = run(experiment(method, model={"trained": trained}), tmp_path / "run").folder
@@ -279,7 +281,7 @@ def test_a_partly_trained_generator_loads_from_its_export(method: Any, trained: 
     np.testing.assert_allclose(loaded.sample(10, "balanced").x, expected, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_with_other_samples_is_removed(star: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "fedgen.server.samples.networks.stack_generators", lambda each, _: {k: v + 1 for k, v in each[0].items()}

@@ -88,8 +88,8 @@ def drawn(generators: Generators) -> dict[str, torch.Tensor]:
     return generators.layout.view(generators.rows.mean(0))
 
 
-@pytest.mark.slow
-@pytest.mark.short(method="fedsyn")
+@pytest.mark.ci
+@pytest.mark.release(unless=["fedsyn"])
 @pytest.mark.parametrize("method", ["fedsyn", "servergen", "gossip"])
 def test_the_model_files_hold_the_generator_that_is_evaluated(method: str, played: Played) -> None:
     """The running mean, which is not the generator of the last round; in gossip the mean of the peers'."""
@@ -107,8 +107,8 @@ def test_the_model_files_hold_the_generator_that_is_evaluated(method: str, playe
     assert not torch.equal(trained[name].reshape(-1, *used[name].shape).mean(0), saved[name])
 
 
-@pytest.mark.slow
-@pytest.mark.short(method="fedsyn")
+@pytest.mark.ci
+@pytest.mark.release(unless=["fedsyn"])
 @pytest.mark.parametrize("method", ["fedsyn", "servergen", "own", "gossip"])
 def test_the_best_round_is_sampled_and_exported(method: str, played: Played, tmp_path: Path) -> None:
     """As the run had it when it ended there."""
@@ -128,7 +128,7 @@ def test_the_best_round_is_sampled_and_exported(method: str, played: Played, tmp
     np.testing.assert_array_equal(fedgen.sample(again.folder, 30, "balanced").x, samples.x)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_resume_finds_the_same_best_generator(
     experiment: Callable[..., Experiment], played: Played, tmp_path: Path
 ) -> None:
@@ -139,7 +139,7 @@ def test_a_resume_finds_the_same_best_generator(
     np.testing.assert_array_equal(fedgen.sample(whole.folder, 20, best=True).x, expected.x)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_command_line_asks_for_the_best_round(
     experiment: Callable[..., Experiment], played: Played, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -154,7 +154,7 @@ def test_the_command_line_asks_for_the_best_round(
         fedgen.sample(unjudged.folder, 1, best=True)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_samples_are_in_the_units_of_the_data(played: Played, table: Path, tmp_path: Path) -> None:
     """What the generator gives, scaled back by numpy with mean and deviation of the file."""
     rows = list(csv.DictReader(table.read_text().splitlines()))
@@ -173,6 +173,7 @@ def test_samples_are_in_the_units_of_the_data(played: Played, table: Path, tmp_p
     np.testing.assert_array_equal(exported.sample(200, seed=3).x, x)
 
 
+@pytest.mark.ci
 def test_samples_in_original_units_are_evaluated_like_standardised_ones() -> None:
     random = np.random.default_rng(1)
     y = np.arange(300) % 2
@@ -185,7 +186,7 @@ def test_samples_in_original_units_are_evaluated_like_standardised_ones() -> Non
     assert fedgen.evaluate_samples(*own, classifiers=["knn"], standardise=True) == pytest.approx(expected, rel=1e-2)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_exports_of_the_first_format_open(played: Played, tmp_path: Path) -> None:
     """They never had the scaling of their data, and say so."""
     folder = fedgen.export(played["fedsyn"].folder, tmp_path / "exported")
@@ -198,7 +199,7 @@ def test_exports_of_the_first_format_open(played: Played, tmp_path: Path) -> Non
     assert np.abs(loaded.sample(50).x).max() < 100
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_generators_of_clients_are_asked_for_labels_that_they_know(
     experiment: Callable[..., Experiment], tmp_path: Path
 ) -> None:
@@ -239,6 +240,7 @@ class Averaged(LocalSgd):
         return super().evaluate({**state, "model": state["average"]}, x, y)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wrappers", [[], ["worker_momentum"]])
 def test_a_custom_method_writes_the_model_that_it_evaluates(
     wrappers: list[str], tiny: Callable[..., Experiment], tmp_path: Path

@@ -75,8 +75,8 @@ def blocks_of(folder: Path) -> list[str]:
     return re.findall("```python\n(.*?)```", (folder / "README.md").read_text("utf-8"), re.DOTALL)
 
 
-@pytest.mark.slow
-@pytest.mark.short(form="star")
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("form", FORMS)
 def test_samples_are_those_of_fedgen(form: str, exported: Callable[[str], Path]) -> None:
     """For the same seed, which gives the same noise and labels."""
@@ -88,8 +88,8 @@ def test_samples_are_those_of_fedgen(form: str, exported: Callable[[str], Path])
         np.testing.assert_allclose(x, expected.x, atol=1e-5)
 
 
-@pytest.mark.slow
-@pytest.mark.short(form="star")
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("form", ["star", "gossip", "chosen and varied"])
 def test_the_code_in_the_model_card_samples_without_fedgen(form: str, exported: Callable[[str], Path]) -> None:
     folder = exported(form)
@@ -99,7 +99,7 @@ def test_the_code_in_the_model_card_samples_without_fedgen(form: str, exported: 
     assert done.stdout.splitlines() == [f"torch.Size([{shape}]) {names}" for shape in ("20, 8, 8", "20, 1, 8, 8")]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_steps_of_the_card_make_the_samples(exported: Callable[[str], Path]) -> None:
     """From the noise that fedgen draws, and any number of samples, also one."""
     network = torch.export.load(exported("star") / "generator.pt2").module()
@@ -110,7 +110,8 @@ def test_the_steps_of_the_card_make_the_samples(exported: Callable[[str], Path])
         np.testing.assert_allclose(x, expected, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["jury.pt2"])
 @pytest.mark.parametrize("name", ["generator.pt2", "jury.pt2", "vary.pt2"])
 def test_programs_reveal_nothing_of_this_machine(name: str, exported: Callable[[str], Path]) -> None:
     """No lines of code with their paths, and no example inputs, which would be a pickle."""
@@ -119,7 +120,7 @@ def test_programs_reveal_nothing_of_this_machine(name: str, exported: Callable[[
     assert not [each for each, data in contents.items() if b".py" in data or ("sample_inputs" in each and data)]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_card_names_the_torch_that_reads_the_programs(exported: Callable[[str], Path], tmp_path: Path) -> None:
     folder = Path(shutil.copytree(exported("star"), tmp_path / "copy"))
     version = torch.__version__.partition("+")[0]
@@ -130,7 +131,7 @@ def test_the_card_names_the_torch_that_reads_the_programs(exported: Callable[[st
         load(folder)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_pixels_are_those_of_the_images(exported: Callable[[str], Path]) -> None:
     generator = load(exported("standardised"))
     x, _ = generator.sample(20)
@@ -140,8 +141,7 @@ def test_pixels_are_those_of_the_images(exported: Callable[[str], Path]) -> None
         np.testing.assert_array_equal(generator.pixels(images), pixels_of(images, *shown))
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("objective", ["acgan", "projection", "unconditional"])
 def test_sample_filters_of_every_objective_work_without_fedgen(objective: str, tmp_path: Path) -> None:
     settings = experiment(CHOSEN, model={"objective": objective})
@@ -149,20 +149,20 @@ def test_sample_filters_of_every_objective_work_without_fedgen(objective: str, t
     np.testing.assert_allclose(load(folder).sample(30)[0], fedgen.sample(folder, 30).x, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_generators_of_a_gpu_are_exported(gpu: torch.device, tmp_path: Path) -> None:
     settings = experiment(CHOSEN, training={"method": CHOSEN, "steps": 1, "device": "cuda", "engine": "sequential"})
     folder = fedgen.export(run(settings, tmp_path / "run").folder, tmp_path / "exported")
     np.testing.assert_allclose(load(folder).sample(20)[0], fedgen.sample(folder, 20).x, atol=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_unknown_classes_are_named(exported: Callable[[str], Path]) -> None:
     with pytest.raises(ValueError, match="no class 'cat'; the generator knows 0, 1"):
         load(exported("star")).sample(3, "cat")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_card_has_data_settings_metrics_and_hashes(exported: Callable[[str], Path]) -> None:
     folder = exported("chosen and varied")
     card = json.loads((folder / "card.json").read_text())
@@ -177,6 +177,7 @@ def test_the_card_has_data_settings_metrics_and_hashes(exported: Callable[[str],
     assert "keeps the 40 % of the samples" in readme
 
 
+@pytest.mark.release
 def test_rows_are_drawn_through_fedgen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["init", "rows.toml", "--for", "rows"]) == 0
@@ -206,7 +207,7 @@ class Pair:
         return MlpDiscriminator(shape, (8,), True)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_untraceable_networks_are_sampled_through_fedgen(tmp_path: Path) -> None:
     settings = experiment("servergen", model={"networks": f"{__name__}:Pair"})
     folder = fedgen.export(run(settings, tmp_path / "run").folder, tmp_path / "exported")

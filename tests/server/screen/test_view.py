@@ -536,7 +536,7 @@ RESULTS = st.builds(
 )
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("width", [80, 40])
 @settings(max_examples=50, deadline=None)
 @given(records=st.lists(RECORDS, max_size=4), result=RESULTS, note=st.text(max_size=20), rounds=st.integers(0, 10**6))

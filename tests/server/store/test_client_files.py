@@ -68,6 +68,7 @@ def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return request.param, result
 
 
+@pytest.mark.ci
 def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
     whole: tuple[str, Result], in_files: None, tmp_path: Path
 ) -> None:
@@ -77,6 +78,7 @@ def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
     assert list(result.folder.rglob("*.clients"))
 
 
+@pytest.mark.ci
 def test_state_is_written_as_soon_as_the_memory_gets_short(
     whole: tuple[str, Result], large: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +95,7 @@ def test_state_is_written_as_soon_as_the_memory_gets_short(
     assert has_files[:3] == [False, False, True]
 
 
+@pytest.mark.ci
 def test_a_run_moves_to_files_and_its_folder_to_another_place(
     whole: tuple[str, Result], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,7 +109,8 @@ def test_a_run_moves_to_files_and_its_folder_to_another_place(
     assert hashes(resume(tmp_path / "copy", rounds=ROUNDS)) == hashes(expected)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(only=["0-written_rounds1"])
 @pytest.mark.parametrize(("room", "written_rounds"), [(1 << 30, {1, 3, 5, 6}), (0, set(range(ROUNDS)))])
 def test_state_with_room_is_written_only_by_checkpoints_and_every_moment_can_be_resumed(
     room: int, written_rounds: set[int], large: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -135,16 +139,17 @@ def test_state_with_room_is_written_only_by_checkpoints_and_every_moment_can_be_
     assert {hashes(resume(copy)) for copy in copies} == {hashes(result)}
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["room-gossip", "no room-star"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("before", [LARGE, LARGE + NO_ROOM], ids=["room", "no room"])
-@pytest.mark.slow
-@pytest.mark.short(mode="star")
 def test_a_killed_run_resumes_to_the_same_hash(mode: str, before: str, large: None, tmp_path: Path) -> None:
     rounds = killed_run(tables(mode), tmp_path / "killed", after=9, more=3, before=before)
     resumed = resume(tmp_path / "killed")
     assert hashes(resumed) == hashes(run(Experiment(**tables(mode, rounds)), tmp_path / "whole"))
 
 
+@pytest.mark.ci
 def test_damaged_client_state_invalidates_the_checkpoints_that_need_it(
     whole: tuple[str, Result], in_files: None, tmp_path: Path
 ) -> None:
@@ -164,6 +169,7 @@ def test_damaged_client_state_invalidates_the_checkpoints_that_need_it(
         resume(tmp_path / "run")
 
 
+@pytest.mark.ci
 def test_a_row_that_is_damaged_during_the_run_ends_it(in_files: None, tmp_path: Path) -> None:
     folder = tmp_path / "run" / "checkpoints"
 
@@ -175,6 +181,8 @@ def test_a_row_that_is_damaged_during_the_run_ends_it(in_files: None, tmp_path: 
         run(Experiment(**tables("star", 30)), tmp_path / "run", observers=[Acting(damage)])
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("room", [0, 1, 3])
 def test_a_disk_that_is_full_loses_nothing(
     room: int, whole: tuple[str, Result], in_files: None, tmp_path: Path, full_disk: Callable[[int], None]
@@ -201,6 +209,7 @@ def test_a_damaged_checkpoint_of_a_later_round_is_not_kept(tmp_path: Path) -> No
     assert [path.name for path in folder.iterdir()] == ["round-000004.safetensors"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("spills", [False, True])
 def test_state_of_many_tensors_needs_few_open_files(spills, large, tmp_path):
     state = {f"tensor{number}": torch.full((2, 3), float(number)) for number in range(300)}

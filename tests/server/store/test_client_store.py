@@ -4,7 +4,6 @@ import tempfile
 from pathlib import Path
 from unittest.mock import patch
 
-import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -21,7 +20,6 @@ COHORT = st.lists(st.integers(0, 8), min_size=1, max_size=6, unique=True)
 MEMORY = st.sampled_from(["own", "shared", "returned", "part"])
 
 
-@pytest.mark.quick
 @given(cohorts=st.lists(st.tuples(COHORT, MEMORY, st.booleans()), max_size=12))
 def test_the_store_is_a_dictionary_of_clients(cohorts: list[tuple[list[int], str, bool]]) -> None:
     """Whatever a method does with memory: two names in one tensor, what it was given, a part of something larger.
@@ -62,7 +60,6 @@ def _compare(store: ClientStore, cohorts: list[tuple[list[int], str, bool]]) -> 
     assert digest(again.pieces()) == kept
 
 
-@pytest.mark.quick
 @given(rounds=st.lists(st.tuples(COHORT, st.booleans()), max_size=12))
 @settings(max_examples=100)
 def test_files_hold_what_the_newest_checkpoints_need(rounds: list[tuple[list[int], bool]]) -> None:

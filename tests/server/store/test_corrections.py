@@ -28,6 +28,7 @@ def test_the_names_are_unique():
     assert len(set(correction_names())) == len(correction_names())
 
 
+@pytest.mark.ci
 def test_only_an_affected_run_from_before_a_correction_has_the_fault(tiny, run_in, correct):
     affected = run_in(tiny(), "affected").folder
     unaffected = run_in(tiny(experiment={"seed": 4}), "unaffected").folder
@@ -36,6 +37,7 @@ def test_only_an_affected_run_from_before_a_correction_has_the_fault(tiny, run_i
     assert [faults_of(folder) for folder in (affected, unaffected, later)] == [[FAULT], [], []]
 
 
+@pytest.mark.ci
 def test_a_resumed_run_warns_and_still_counts_as_affected(tiny, run_in, correct):
     folder = run_in(tiny()).folder
     correct()
@@ -45,6 +47,7 @@ def test_a_resumed_run_warns_and_still_counts_as_affected(tiny, run_in, correct)
     assert faults_of(folder) == [FAULT]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("version", "release", "has_fault"), [("0.3.0", (0, 4), True), ("0.4.0", (0, 4), False), ("0.4.0", None, True)]
 )

@@ -44,6 +44,7 @@ def weights(folder, client):
     return torch.nn.utils.parameters_to_vector(Result.open(folder).model(client=client).parameters())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", ["serial", "ray"])
 def test_checkpoints_write_only_the_client_state_that_has_changed(backend, tiny, tmp_path, monkeypatch):
     simulate(monkeypatch)
@@ -97,6 +98,7 @@ def test_the_model_of_a_client_reads_only_its_row(personal, monkeypatch):
     assert set(taken) == {7}
 
 
+@pytest.mark.ci
 def test_a_damaged_row_is_an_error_for_its_client_and_a_resume_falls_back(personal):
     expected = {client: weights(personal, client) for client in (3, 7)}
     file = max(checkpoint.load_last(personal).clients._files.values(), key=lambda file: file.size_bytes)
@@ -117,6 +119,7 @@ def test_a_damaged_checkpoint_gives_no_model_of_an_earlier_round(personal):
         weights(personal, 7)
 
 
+@pytest.mark.ci
 def test_a_stop_on_ray_writes_the_peers_once_and_stays_in_the_log(tiny, tmp_path, monkeypatch):
     simulate(monkeypatch)
     experiment = tiny(federation={"mode": "gossip", "rounds": 6}, runtime={"backend": "ray", "checkpoint_every": 100})
@@ -132,6 +135,7 @@ def test_a_stop_on_ray_writes_the_peers_once_and_stays_in_the_log(tiny, tmp_path
     assert result.sha256 == run(experiment, tmp_path / "whole").sha256
 
 
+@pytest.mark.ci
 def test_a_resume_does_not_parse_the_decisions_of_earlier_rounds(tiny, tmp_path, monkeypatch):
     experiment = tiny(federation={"rounds": 12, "cohort": 8}, aggregation={"rule": "auto"}, tracking={"report": True})
     with pytest.raises(RunStopped):
@@ -171,6 +175,8 @@ def peers(request, tiny, tmp_path, monkeypatch):
     return run(experiment, tmp_path / "run").folder
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["ray"])
 def test_a_damaged_peer_is_an_error_and_the_others_do_not_read_it(peers):
     models = checkpoint.load_last(peers).state["model"].clone()
     last = max(peers.glob("checkpoints/round-*"))
@@ -184,6 +190,7 @@ def test_a_damaged_peer_is_an_error_and_the_others_do_not_read_it(peers):
     assert torch.equal(weights(peers, 7), models[7])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_a_resume_does_not_draw_the_absences_of_earlier_rounds(mode, tiny, tmp_path, monkeypatch):
     experiment = tiny(federation={"mode": mode, "rounds": 12}, faults={"churn": 0.2, "away": 3})

@@ -55,6 +55,7 @@ def test_the_first_32_evaluations_are_logged_and_then_16_per_doubling(every):
     assert logs_items(-1, every)
 
 
+@pytest.mark.ci
 def test_neither_a_stop_nor_a_kill_changes_the_logged_items(experiment, tmp_path, capsys):
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     run(experiment, whole, observers=[Acting(lambda: shutil.copytree(whole, killed), rounds=35)])  # at a checkpoint

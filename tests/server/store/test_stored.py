@@ -42,7 +42,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stored_run_resumes_as_it_would_have_done(name: str, tmp_path: Path) -> None:
     """The model is that of the same resume by the commit that wrote the folder."""
@@ -151,7 +151,6 @@ class Mended(Source):
         return Dataset("mended", x, y, x[:4], y[:4], classes=("a", "b"))
 
 
-@pytest.mark.quick
 def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """A run without a record of its reading is older than the newer one."""
     data = {"dataset": {"name": f"{__name__}:Mended", "reading": 1}, "clients": 2, "partition": "iid"}
@@ -170,6 +169,7 @@ def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[...,
         resume(folder, rounds=5)
 
 
+@pytest.mark.ci
 def test_a_stored_study_opens_and_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Its runs are kept, and their names are those of the same settings today."""
     folder = copied("c6ccffd/study", tmp_path)
@@ -211,6 +211,7 @@ def test_a_later_format_is_refused_by_name(command: str, tmp_path: Path, capsys:
         Result.open(folder)
 
 
+@pytest.mark.ci
 def test_later_formats_of_checkpoints_and_studies_are_refused(tmp_path: Path) -> None:
     folder = copied("c6ccffd/star", tmp_path)
     [path] = (folder / "checkpoints").glob("*.safetensors")
@@ -226,6 +227,7 @@ def test_later_formats_of_checkpoints_and_studies_are_refused(tmp_path: Path) ->
         Study.open(study)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("own", ["gossip", "ticks", "ggeur"])
 def test_the_same_experiment_in_different_stored_formats_counts_as_one_run(own: str, tmp_path: Path) -> None:
     """The same experiment, played by each state, is one run without settings of its own."""
@@ -257,6 +259,7 @@ def test_reports_show_what_an_earlier_format_kept_of_generated_samples(tmp_path:
     assert "augmentation.json cannot be understood" in (folder / "report.html").read_text()
 
 
+@pytest.mark.ci
 def test_stored_runs_can_be_sampled_and_replayed(tmp_path: Path) -> None:
     x, y = sample(copied("c6ccffd/gan", tmp_path), 6)
     assert (x.shape, y.shape) == ((6, 4), (6,))
@@ -267,6 +270,7 @@ def test_stored_runs_can_be_sampled_and_replayed(tmp_path: Path) -> None:
         torch.testing.assert_close(value, model[name])
 
 
+@pytest.mark.ci
 def test_events_of_format_0_are_read_with_their_current_fields(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     attacked = tiny(
         federation={"rounds": 1, "cohort": 1.0},

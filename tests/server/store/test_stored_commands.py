@@ -68,7 +68,60 @@ def new_samples(name: str, folder: Path) -> Path:
     return data / "new.npy"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "c6ccffd/lists",
+        "0495259b/kinds/compressed",
+        "2d959475/kinds/backdoor",
+        "305ab44/kinds/local",
+        "33051e5c/kinds/fedsyn",
+        "33051e5c/kinds/ggeur",
+        "33051e5c/kinds/marginals",
+        "33051e5c/kinds/participants",
+        "33051e5c/kinds/servergen",
+        "424ba8fc/kinds/compressed",
+        "5be30d8e/kinds/marginals",
+        "5be30d8e/kinds/ticks",
+        "687753d/kinds/spsa",
+        "746f9cfd/kinds/foolsgold",
+        "746f9cfd/kinds/spsa",
+        "8b1c6849/kinds/star",
+        "9d0a4eee/kinds/scaffold",
+        "9d0a4eee/kinds/sites",
+        "9d0a4eee/kinds/spsa",
+        "a9566409/kinds/gossip",
+        "ab23f343/kinds/buffered",
+        "d026631/kinds/ggeur",
+        "d395e009/kinds/attacked",
+        "f1afe084/kinds/attacked",
+        "f1afe084/kinds/backdoor",
+        "f1afe084/kinds/buffered",
+        "f1afe084/kinds/compressed",
+        "f1afe084/kinds/fedsyn",
+        "f1afe084/kinds/foolsgold",
+        "f1afe084/kinds/ggeur",
+        "f1afe084/kinds/gossip",
+        "f1afe084/kinds/local",
+        "f1afe084/kinds/marginals",
+        "f1afe084/kinds/participants",
+        "f1afe084/kinds/personal",
+        "f1afe084/kinds/question",
+        "f1afe084/kinds/samples",
+        "f1afe084/kinds/scaffold",
+        "f1afe084/kinds/secure",
+        "f1afe084/kinds/servergen",
+        "f1afe084/kinds/sites",
+        "f1afe084/kinds/spsa",
+        "f1afe084/kinds/star",
+        "f1afe084/kinds/ticks",
+        "f345fdcb/kinds/personal",
+        "f345fdcb/kinds/question",
+        "f345fdcb/kinds/samples",
+        "f345fdcb/kinds/secure",
+        "f78842ce/kinds/compressed",
+    ]
+)
 @pytest.mark.parametrize("name", [*RUNS, *KINDS])
 def test_every_command_opens_a_stored_run(
     name: str, command: Command, joined: Joining, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -96,6 +149,71 @@ def test_every_command_opens_a_stored_run(
     assert command("runs", tmp_path)[0] == 0
 
 
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "0495259b/kinds/backdoor",
+        "2d959475/kinds/buffered",
+        "2d959475/kinds/compressed",
+        "2d959475/kinds/foolsgold",
+        "2d959475/kinds/spsa",
+        "305ab44/kinds/fedsyn",
+        "305ab44/kinds/gossip",
+        "305ab44/kinds/personal",
+        "33051e5c/kinds/scaffold",
+        "424ba8fc/kinds/scaffold",
+        "5be30d8e/kinds/star",
+        "687753d/kinds/star",
+        "746f9cfd/kinds/ticks",
+        "8b1c6849/kinds/samples",
+        "9d0a4eee/kinds/attacked",
+        "9d0a4eee/kinds/backdoor",
+        "9d0a4eee/kinds/buffered",
+        "9d0a4eee/kinds/compressed",
+        "9d0a4eee/kinds/fedsyn",
+        "9d0a4eee/kinds/foolsgold",
+        "9d0a4eee/kinds/ggeur",
+        "9d0a4eee/kinds/gossip",
+        "9d0a4eee/kinds/local",
+        "9d0a4eee/kinds/participants",
+        "9d0a4eee/kinds/personal",
+        "9d0a4eee/kinds/samples",
+        "9d0a4eee/kinds/scaffold",
+        "9d0a4eee/kinds/secure",
+        "9d0a4eee/kinds/servergen",
+        "9d0a4eee/kinds/spsa",
+        "9d0a4eee/kinds/star",
+        "9d0a4eee/kinds/ticks",
+        "a9566409/kinds/ggeur",
+        "a9566409/kinds/local",
+        "a9566409/kinds/participants",
+        "ab23f343/kinds/secure",
+        "ab23f343/kinds/servergen",
+        "c6ccffd/kinds/scaffold",
+        "d026631/kinds/star",
+        "d395e009/kinds/attacked",
+        "f1afe084/kinds/attacked",
+        "f1afe084/kinds/backdoor",
+        "f1afe084/kinds/buffered",
+        "f1afe084/kinds/compressed",
+        "f1afe084/kinds/fedsyn",
+        "f1afe084/kinds/foolsgold",
+        "f1afe084/kinds/ggeur",
+        "f1afe084/kinds/gossip",
+        "f1afe084/kinds/local",
+        "f1afe084/kinds/participants",
+        "f1afe084/kinds/personal",
+        "f1afe084/kinds/samples",
+        "f1afe084/kinds/scaffold",
+        "f1afe084/kinds/secure",
+        "f1afe084/kinds/servergen",
+        "f1afe084/kinds/spsa",
+        "f1afe084/kinds/star",
+        "f1afe084/kinds/ticks",
+        "f345fdcb/kinds/star",
+        "f78842ce/kinds/foolsgold",
+    ]
+)
 @pytest.mark.parametrize(
     "name", [name for name in KINDS if name.split("/")[-1] not in ("marginals", "question", "sites")]
 )
@@ -108,6 +226,8 @@ def test_a_stored_run_of_every_kind_resumes(name: str, tmp_path: Path) -> None:
     assert resume(folder, rounds=rounds, overrides=budget).rounds == rounds
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["0495259b", "a9566409", "d395e009", "f78842ce"])
 @pytest.mark.parametrize("commit", WITH_STUDY)
 def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_path: Path) -> None:
     folder = copy_of(f"{commit}/kinds/study", tmp_path)
@@ -121,7 +241,8 @@ def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_p
         assert all("majority class" in line or "held out at random" in line for line in errors.splitlines())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(only=["0495259b", "2d959475", "305ab44", "687753d", "8b1c6849", "d395e009", "f78842ce"])
 @pytest.mark.parametrize("commit", WITH_SITES)
 def test_every_command_opens_the_stored_folder_of_a_site(commit: str, command: Command, tmp_path: Path) -> None:
     home = copy_of(f"{commit}/kinds/sites", tmp_path).parent / "hospitals"

@@ -28,6 +28,33 @@ def folder(stored, tmp_path):
     return shutil.copytree(stored, tmp_path / stored.name)
 
 
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "0495259b/custom/indicator_rows",
+        "2d959475/custom/pair",
+        "33051e5c/custom/regions",
+        "424ba8fc/custom/indicator_rows",
+        "5be30d8e/custom/three_splits",
+        "746f9cfd/custom/softmax",
+        "9d0a4eee/custom/indicator_rows",
+        "9d0a4eee/custom/one_output",
+        "9d0a4eee/custom/pair",
+        "9d0a4eee/custom/regions",
+        "9d0a4eee/custom/softmax",
+        "9d0a4eee/custom/three_splits",
+        "ab23f343/custom/pair",
+        "d395e009/custom/three_splits",
+        "f1afe084/custom/indicator_rows",
+        "f1afe084/custom/one_output",
+        "f1afe084/custom/pair",
+        "f1afe084/custom/regions",
+        "f1afe084/custom/softmax",
+        "f1afe084/custom/three_splits",
+        "f345fdcb/custom/regions",
+        "f78842ce/custom/one_output",
+    ]
+)
 def test_a_stored_run_resumes_as_with_its_release(stored, folder):
     """The second resume reads the files that the first one has rewritten. The tolerance allows for other processors."""
     expected = json.loads((stored.parent / "expected.json").read_text())[stored.name]
@@ -40,7 +67,26 @@ def test_a_stored_run_resumes_as_with_its_release(stored, folder):
         assert {name: now.get(name) for name in then} == pytest.approx(then, rel=1e-4, abs=1e-5)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "2d959475/custom/regions",
+        "33051e5c/custom/pair",
+        "424ba8fc/custom/indicator_rows",
+        "5be30d8e/custom/pair",
+        "746f9cfd/custom/one_output",
+        "9d0a4eee/custom/one_output",
+        "ab23f343/custom/three_splits",
+        "d395e009/custom/pair",
+        "f1afe084/custom/indicator_rows",
+        "f1afe084/custom/one_output",
+        "f1afe084/custom/pair",
+        "f1afe084/custom/regions",
+        "f1afe084/custom/softmax",
+        "f1afe084/custom/three_splits",
+        "f345fdcb/custom/softmax",
+    ]
+)
 def test_every_command_opens_a_stored_run(folder, tmp_path, capsys):
     np.save(tmp_path / "new.npy", np.ones((2, 3), np.float32))
     commands = {

@@ -8,11 +8,13 @@ from stored_studies import EXPECTED, assert_as_in_the_release, continue_study, c
 import fedgen
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", DEFAULTS)
 def test_a_study_continues_and_grows_as_in_the_release(name, tmp_path):
     assert_as_in_the_release(name, continue_study(name, DEFAULTS[name], tmp_path))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", DEFAULTS)
 def test_an_unchanged_script_resumes_its_run_with_the_earlier_default(name, tmp_path):
     stored = copy_study(name, tmp_path)
@@ -39,6 +41,7 @@ def test_a_written_new_value_is_not_taken_for_the_default(tmp_path):
         fedgen.run(experiment, stored, resume=True, progress=False)
 
 
+@pytest.mark.ci
 def test_a_study_names_the_kept_default_as_it_can_be_written(tmp_path, caplog):
     continue_study("by_size", DEFAULTS["by_size"], tmp_path)
     assert 'keep aggregation.weights = "samples"' in caplog.text

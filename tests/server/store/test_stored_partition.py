@@ -31,6 +31,7 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_a_stored_partition_reproduces_its_run(case: str, tmp_path: Path) -> None:
     common: dict[str, Any] = {

@@ -31,6 +31,7 @@ def assert_gives(module, name):
     np.testing.assert_allclose(module(X).detach(), OUTPUTS[name], rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_gives_the_same_outputs_and_resumes_as_in_the_release(case, home):
     assert_gives(fedgen.Result.open(home / case).model(), case)
@@ -53,7 +54,7 @@ def test_a_pickled_module_gives_the_same_outputs(case):
     assert_gives(pickle.loads((HOME / f"{case}.pickle").read_bytes()), case)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_predicts_as_before_and_a_run_exports_again(home):
     for export in home / "prices_export", fedgen.export(home / "prices", home / "again"):
         values = fedgen.predict(export, home / "data" / "houses.csv").values
@@ -79,6 +80,7 @@ def test_a_new_run_starts_as_the_stored_function(start, data, home):
     assert_gives(fedgen.run(experiment, home / "new", progress=False).model(), case)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("written", [False, True])
 @pytest.mark.parametrize(
     "tables",
@@ -102,6 +104,7 @@ def test_a_run_from_stored_weights_improves_on_them_at_their_rate_if_the_scaling
     assert result.metrics["r_squared"] > fedgen.Result.open(home / "prices").metrics["r_squared"] + 0.1
 
 
+@pytest.mark.ci
 def test_a_stored_run_that_ignored_the_scaling_of_its_weights_warns_of_that(home):
     experiment = experiment_of(home, "unscaled", rounds=7)
     resumed = fedgen.run(experiment, home / "unscaled", resume=True, progress=False)
@@ -115,7 +118,7 @@ def with_another_seed(home, case):
         return fedgen.sweep(experiment_of(home, case), seeds=2, out=home / f"{case}_study", runs_at_once=1)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("case", "standardise"), [("default_rate", "model"), ("own_loss", False)])
 def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
     (stored,) = (home / f"{case}_study" / "runs").iterdir()
@@ -126,7 +129,7 @@ def test_a_stored_study_keeps_its_run_and_its_defaults(case, standardise, home):
     assert len(study.table().rows) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", ["unscaled", "continued", "continued_own_loss", "from_unscaled"])
 def test_a_stored_study_from_earlier_weights_takes_another_seed_in_the_same_row(case, home):
     (stored,) = (home / f"{case}_study" / "runs").iterdir()
@@ -135,6 +138,7 @@ def test_a_stored_study_from_earlier_weights_takes_another_seed_in_the_same_row(
     assert len(study.table().rows) == 1
 
 
+@pytest.mark.ci
 def test_weights_without_the_frozen_layers_of_their_run_are_refused_with_a_remedy(home):
     experiment = experiment_of(home, "continued", rounds=1)
     head = fedgen.run(experiment.replace(model={"save_trained_only": True}), home / "head", progress=False)

@@ -6,6 +6,7 @@ from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 from failing_files import Faults
 
 from fedgen.server.store.superseded import finish_interrupted_moves, supersede, superseded_runs
@@ -30,6 +31,7 @@ def contents_of(run):
     return {name: (run / name).read_bytes() for name in FILES}
 
 
+@pytest.mark.ci
 def test_a_run_counts_once_and_is_whole_after_a_kill_at_any_point(tmp_path):
     study = tmp_path / "study"
     for number in count():

@@ -170,6 +170,7 @@ def test_an_edit_that_cannot_affect_a_run_changes_nothing(identity_of, case):
     assert changes_by(identity_of, HARMLESS[case]) == set()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", AFFECTING)
 def test_an_edit_that_may_affect_a_run_is_a_change(identity_of, case, monkeypatch):
     monkeypatch.setattr("torch.nn.functional.patched_by_a_test", None, raising=False)
@@ -186,16 +187,20 @@ def test_a_script_is_read_as_python_reads_it(tmp_path, monkeypatch, start):
     assert patched_values([]) == {"the patch of torch.patched_by_a_test": 1}
 
 
+@pytest.mark.ci
 def test_settings_that_a_run_resolves_name_no_module(identity_of, tmp_path):
     identity_of({"lab.py": f"import importlib\n{RULE}importlib.import_module('json')", "stacked.py": "X = 1"})
     experiment = Experiment(aggregation={"rule": "lab:rule"}, training={"engine": "stacked"})
     assert CurrentCode().identity(experiment, tmp_path).files.keys() == {"lab"}
 
 
+@pytest.mark.ci
 def test_a_change_is_named(identity_of):
     assert changes_by(identity_of, AFFECTING["helper"]) == {"lab.helper"}
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(
     ("name", "values", "is_compared"),
     [
@@ -220,6 +225,7 @@ def test_jobs_differ_only_by_indices_ranks_and_sizes(identity_of, monkeypatch, n
     assert bool(identities[0].changes_to(identities[1]).changed) == is_compared
 
 
+@pytest.mark.ci
 def test_an_array_index_counts_although_it_is_also_the_id_of_a_tracked_run(identity_of, monkeypatch):
     identities = []
     for index in "12":
@@ -239,6 +245,7 @@ OF_RESULT = (
 )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [*OF_ALLOCATION, *OF_RESULT])
 def test_another_allocation_changes_nothing(identity_of, monkeypatch, name):
     identities = []
@@ -266,6 +273,7 @@ def test_a_removed_environment_variable_counts_beside_a_late_import(identity_of,
     assert identity_of(files).changes_to(without).changed == {"os.environ['LAB_SCALE']"}
 
 
+@pytest.mark.ci
 def test_a_record_of_an_earlier_version_is_compared_by_its_files_and_variables(identity_of):
     def as_recorded_earlier(files):
         identity = identity_of(files)

@@ -58,7 +58,7 @@ def grown(_here: None, tmp_path_factory: pytest.TempPathFactory) -> tuple[Study,
     return study(folder), study(folder, rounds=5)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_only_selected_runs_continue(grown: tuple[Study, Study]) -> None:
     before, after = grown
     chosen = {run.folder.name for run in before.selected}
@@ -69,7 +69,7 @@ def test_only_selected_runs_continue(grown: tuple[Study, Study]) -> None:
     assert after.state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_tables_have_the_last_rounds_of_chosen_runs(
     grown: tuple[Study, Study], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -92,7 +92,7 @@ def test_tables_have_the_last_rounds_of_chosen_runs(
     assert sorted(found) == [("no", "2")] * 4 + [("yes", "5")] * 2
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_continued_run_has_the_hash_of_an_uninterrupted_one(grown: tuple[Study, Study], tmp_path: Path) -> None:
     run = grown[1].selected[0]
     whole = main(["run", str(run.folder / "resolved.toml"), "--out", str(tmp_path / "whole")])
@@ -100,7 +100,7 @@ def test_a_continued_run_has_the_hash_of_an_uninterrupted_one(grown: tuple[Study
     assert (whole, first["rounds"], first["sha256"]) == (0, 5, second["sha256"])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_chosen_run_that_was_stopped_stays_chosen(grown: tuple[Study, Study], tmp_path: Path) -> None:
     """And the others do not stand beside it with fewer rounds."""
     before = study(tmp_path / "study")
@@ -116,7 +116,7 @@ def test_a_chosen_run_that_was_stopped_stays_chosen(grown: tuple[Study, Study], 
     assert str(study(before.folder, rounds=5)) == str(grown[1])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_table_shows_the_rounds_that_the_current_command_asks_for(
     grown: tuple[Study, Study], tmp_path: Path
 ) -> None:
@@ -138,6 +138,7 @@ def test_invalid_numbers_of_rounds_are_refused(tmp_path: Path) -> None:
         parse_sweep({"grid": {**GRID, "federation.rounds": [1, 2]}, "select": select}, "file")
 
 
+@pytest.mark.ci
 def test_a_run_that_two_labels_share_is_a_candidate_under_both(tmp_path: Path) -> None:
     found = sweep(
         EXPERIMENT,

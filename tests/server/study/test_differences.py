@@ -14,6 +14,8 @@ from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.compare.significance.paired_tests import holm
 
+pytestmark = pytest.mark.ci
+
 METRICS = ["accuracy", "exclusion_recall", "threshold", "aggregate_seconds"]
 
 

@@ -15,7 +15,7 @@ from fedgen import Experiment, SettingError, Study, resume, run, sweep
 from fedgen.server.study.runner import StudyRunner
 from fedgen.settings.experiment import with_values
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 X = torch.randn(60, 3, generator=torch.Generator().manual_seed(0))
 FIRST, SECOND, TEST = (TensorDataset(x, x.argmax(1)) for x in X.split(20))

@@ -16,7 +16,7 @@ from fedgen.server.compare.table import table_of
 from fedgen.server.compare.table_notes import outnumbered_notes
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_says_where_f_is_too_low(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

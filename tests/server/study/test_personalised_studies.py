@@ -69,6 +69,8 @@ def texts_of(study):
     return str(study), (study.folder / "compare.html").read_text(), typeset
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["training0"])
 @pytest.mark.parametrize("training", [{"method": "ditto"}, {"method": "fedrep"}, {"method": "local"}, {"fit": keeping}])
 def test_own_models_are_scored_on_own_samples_as_in_plain_torch(training, run_in):
     result = run_in(experiment(**training))
@@ -87,6 +89,7 @@ def test_own_models_are_scored_on_own_samples_as_in_plain_torch(training, run_in
     assert result.best is None or result.best.by == "validation_client_sample_weighted_accuracy"
 
 
+@pytest.mark.release
 def test_a_client_may_lack_validation_or_test_samples(run_in):
     data = {"train": DATA["train"], "validation": {0: DATA["validation"][0]}, "test": {2: DATA["test"][2]}}
     result = run_in(experiment(data, method="ditto"))
@@ -95,6 +98,7 @@ def test_a_client_may_lack_validation_or_test_samples(run_in):
         assert result.metrics[name] == pytest.approx(cross_entropy(result.model(client=client)(x), y).item(), abs=1e-5)
 
 
+@pytest.mark.ci
 def test_early_stopping_follows_the_personal_models(run_in):
     frozen = {"rounds": 4, "server_optimizer": {"lr": 1e-30}, "stop": {"on": "validation_loss", "patience": 1}}
     assert run_in(experiment(federation=frozen), "global").rounds == 2
@@ -124,12 +128,14 @@ def test_validation_samples_get_the_feature_skew_of_their_client(tiny):
     assert torch.equal(skewed[1], plain[1])
 
 
+@pytest.mark.ci
 def test_models_without_noise_choose_nothing_in_a_private_run(tiny, run_in):
     privacy = {"release": {"name": "local", "clip": 1.0, "multiplier": 1.0}}
     result = run_in(tiny(data={"client_test": 0.2}, training={"method": "ditto"}, privacy=privacy))
     assert result.best.by == "validation_accuracy"
 
 
+@pytest.mark.release
 def test_personalise_adapts_a_copy_of_the_new_global_model(run_in):
     def shift(model, loader, context):
         model[2].bias.data[0] += context.client + (context.personal_model is None)
@@ -144,11 +150,13 @@ def test_personalise_adapts_a_copy_of_the_new_global_model(run_in):
     assert adapted.metrics["client_loss"] == pytest.approx(sum(losses) / 3, abs=1e-5)
 
 
+@pytest.mark.ci
 def test_personalise_must_work_in_place(run_in):
     with pytest.raises(FedgenError, match=r"training\.personalise returned a Sequential"):
         run_in(experiment(personalise=lambda model, loader, context: model))
 
 
+@pytest.mark.release
 def test_local_training_evaluates_in_proportion_to_its_clients(tmp_path):
     def evaluated(clients):
         counts = []
@@ -167,6 +175,7 @@ def test_local_training_evaluates_in_proportion_to_its_clients(tmp_path):
     assert (few_noted, many_noted) == (False, True)
 
 
+@pytest.mark.release
 def test_a_study_leads_with_own_models_and_tunes_them(tmp_path):
     cases = [{"label": "FedAvg"}, *({"label": "tuned", "federation.finetune_steps": steps} for steps in (1, 20))]
     select = {"on": "validation_accuracy", "over": ["federation.finetune_steps"]}
@@ -181,6 +190,7 @@ def test_a_study_leads_with_own_models_and_tunes_them(tmp_path):
     assert "the global model on the common test set" in study.write("accuracy").read_text()
 
 
+@pytest.mark.release
 def test_a_tie_is_reported(tmp_path):
     pooled = {"train": DATA["train"], "test": DATA["test"][0]}
     key = "training.method.strength"
@@ -189,6 +199,7 @@ def test_a_tie_is_reported(tmp_path):
     assert all(re.search(r"\btie\b", text) for text in texts_of(study))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_instance", [True, False])
 def test_seeds_that_share_their_initial_weights_are_reported(is_instance, tmp_path):
     study = sweep(experiment(model=net() if is_instance else net), out=tmp_path, seeds=2)
@@ -200,11 +211,13 @@ def own_mean(model, replies, context):
     model.load_state_dict({name: sum(state[name] for state in states) / len(states) for name in states[0]})
 
 
+@pytest.mark.release
 def test_a_setting_without_effect_is_reported(tmp_path):
     study = sweep(experiment(server=own_mean), out=tmp_path, grid={"aggregation.rule": ["mean", "median"]}, seeds=1)
     assert all("has no effect, as training.server overwrote" in text for text in texts_of(study))
 
 
+@pytest.mark.release
 def test_a_stress_test_does_not_blame_a_discarded_rule(tiny, tmp_path):
     asked = tiny(training={"server": own_mean}, byzantine={"clients": 1}, federation={"cohort": 1.0})
     result = stress(asked, rules=["median"], attacks=[{"name": "sign_flip", "scale": 50.0}], out=tmp_path)
@@ -212,6 +225,7 @@ def test_a_stress_test_does_not_blame_a_discarded_rule(tiny, tmp_path):
     assert "has no effect" in result.conclusion("median")
 
 
+@pytest.mark.release
 def test_a_private_stress_test_on_validation_data_scores_the_global_model(tiny, tmp_path):
     privacy = {"release": {"name": "local", "clip": 1.0, "multiplier": 0.01}}
     tables = {"data": {"client_test": 0.2}, "training": {"method": "ditto"}, "byzantine": {"clients": 1}}

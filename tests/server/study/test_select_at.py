@@ -48,6 +48,7 @@ def end_times(folder: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in folder.glob("runs/*/result.json")}
 
 
+@pytest.mark.release
 def test_candidates_run_at_one_place_and_winners_everywhere(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     done = study(tmp_path, [0.001, 0.1])
     assert done.state == "completed"
@@ -62,6 +63,7 @@ def test_candidates_run_at_one_place_and_winners_everywhere(tmp_path: Path, caps
     assert caption in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_a_study_extends_without_repeating_a_run(tmp_path: Path) -> None:
     study(tmp_path, [0.001, 0.01], seeds=1)
     before = end_times(tmp_path)
@@ -77,6 +79,7 @@ def test_a_study_extends_without_repeating_a_run(tmp_path: Path) -> None:
     assert rates_of(everywhere.selected) == {0.1: 4}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("stops_after", [1, 5])
 def test_a_stopped_study_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stops_after: int) -> None:
     run_all = Here.run
@@ -98,6 +101,7 @@ def test_a_stopped_study_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert before.items() < end_times(tmp_path).items()
 
 
+@pytest.mark.release
 def test_winners_get_the_rounds_of_the_selection_everywhere(tmp_path: Path) -> None:
     for _ in range(2):
         done = study(tmp_path, [0.001, 0.1], seeds=1, rounds=3)
@@ -105,6 +109,7 @@ def test_winners_get_the_rounds_of_the_selection_everywhere(tmp_path: Path) -> N
         assert [run.rounds_run for run in done.selected] == [3] * 4
 
 
+@pytest.mark.ci
 def test_a_run_that_two_labels_share_is_shown_under_both(tmp_path: Path) -> None:
     grid = {"label": ["fixed", "tuned"], ATTACK: ATTACKS, LR: [0.001, 0.1]}
     when = {"case": {"label": "fixed"}, "set": {LR: 0.1}}

@@ -44,6 +44,7 @@ def test_the_study_and_its_check_refuse_before_any_run(on, validation, remedy, t
     assert remedy in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_metric_of_some_cases_is_accepted(tmp_path, monkeypatch):
     play_here(monkeypatch)
     done = study(
@@ -52,7 +53,7 @@ def test_a_metric_of_some_cases_is_accepted(tmp_path, monkeypatch):
     assert done.state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_with_custom_metrics_stops_at_its_first_run(tmp_path):
     with pytest.raises(SettingError, match=r"validation_hit .*'validation_hits'"):
         study(tmp_path, "validation_hit", training={"evaluate": evaluate})
@@ -60,7 +61,7 @@ def test_a_study_with_custom_metrics_stops_at_its_first_run(tmp_path):
     assert study(tmp_path, "validation_hits", training={"evaluate": evaluate}).state == "completed"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("option", ["rerun_changed", "accept_code"])
 def test_a_study_continues_once_its_metric_declares_a_direction(option, tmp_path, monkeypatch):
     experiment = Experiment(**SMALL).replace(training={"evaluate": evaluate})

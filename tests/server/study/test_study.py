@@ -81,6 +81,7 @@ def test_settings_can_be_zipped_conditional_or_skipped() -> None:
     assert settings == [("none", 0, 0), ("sign_flip", 1, 1), ("sign_flip", 2, 2), ("alie", 1, 1)]
 
 
+@pytest.mark.ci
 @given(st.integers(1, 12), st.integers(0, 3), st.booleans())
 @settings(max_examples=100)
 def test_a_longer_random_search_begins_with_the_shorter_one(count: int, more: int, log: bool) -> None:
@@ -271,7 +272,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Study:
     return sweep(Experiment(**SMALL), out=tmp_path_factory.mktemp("study") / "rules", grid=grid, seeds=2)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_runs_of_a_study_have_the_hash_that_they_have_alone(study: Study, tmp_path: Path) -> None:
     assert study.state == "completed"
     first = study.runs[0]
@@ -280,7 +281,7 @@ def test_runs_of_a_study_have_the_hash_that_they_have_alone(study: Study, tmp_pa
     assert json.loads((first.folder / "result.json").read_text())["sha256"] == alone.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_page_links_the_reports_that_there_are(study: Study) -> None:
     def linked() -> list[Path]:
         found = re.findall(r'<a href="([^"]+)">', study.write().read_text("utf-8"))
@@ -295,7 +296,7 @@ def test_the_page_links_the_reports_that_there_are(study: Study) -> None:
     every[0].write_text(text, "utf-8")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_has_its_curves_as_arrays(study: Study) -> None:
     curves = study.curves()
     assert [curve.label for curve in curves] == ["mean", "median"]
@@ -304,7 +305,7 @@ def test_a_study_has_its_curves_as_arrays(study: Study) -> None:
     assert curves[0].values[1].tolist() == history.tolist()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_added_values_run_only_what_is_new(study: Study) -> None:
     stamps = {path: path.stat().st_mtime_ns for path in study.folder.glob(f"{RUNS}/*/result.json")}
     grown = sweep(Experiment(**SMALL), out=study.folder, grid={"aggregation.rule": ["median"]}, seeds=[1, 2])
@@ -315,7 +316,6 @@ def test_added_values_run_only_what_is_new(study: Study) -> None:
         sweep(Experiment(**{**SMALL, "training": {"steps": 2}}), out=study.folder, seeds=1)
 
 
-@pytest.mark.quick
 def test_runs_are_kept_when_other_settings_begin_to_vary(tmp_path: Path) -> None:
     """The exit code is of the runs that are asked for."""
     out = tmp_path / "study"
@@ -330,14 +330,14 @@ def test_runs_are_kept_when_other_settings_begin_to_vary(tmp_path: Path) -> None
     assert (again.state, len(again.asked), len(again.runs)) == ("completed", 1, 4)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_engines_are_compared(tmp_path: Path) -> None:
     """Their results agree but for rounding, and are not those of one run."""
     found = sweep(Experiment(**SMALL), out=tmp_path / "study", grid={"training.engine": ["stacked", "reference"]})
     assert (found.state, len(found.runs), len(found.table().rows)) == ("completed", 2, 2)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_refuses_changed_code_or_data(tmp_path: Path) -> None:
     code, rows = tmp_path / "studied_rule.py", tmp_path / "rows.csv"
     code.write_text("def middle(updates, f):\n    return updates.median(0).values\n")
@@ -357,7 +357,7 @@ def test_a_study_refuses_changed_code_or_data(tmp_path: Path) -> None:
         sweep(file, out=out, accept_code=True)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_with_feature_skew_continues_only_with_the_same_data(tiny, tmp_path):
     rows = tmp_path / "rows.csv"
     rows.write_text("age,ill\n" + "\n".join(f"{age + 0.5},{'yes' if age > 50 else 'no'}" for age in range(20, 80)))
@@ -369,7 +369,7 @@ def test_a_study_with_feature_skew_continues_only_with_the_same_data(tiny, tmp_p
         sweep(experiment, out=tmp_path / "study", seeds=[1, 2])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_failed_run_is_reported_and_stops_no_other(tmp_path: Path) -> None:
     settings = {"data.clients": [6, 2000], "federation.cohort": [6, 6]}  # there are 1,437 training samples
     found = sweep(Experiment(**SMALL), out=tmp_path / "study", zip=settings)
@@ -377,7 +377,7 @@ def test_a_failed_run_is_reported_and_stops_no_other(tmp_path: Path) -> None:
     assert "data.clients = 2000" in next(iter(found.index.refused.values()))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_killed_study_resumes_to_the_table_of_an_uninterrupted_one(tmp_path: Path) -> None:
     text = (
         "[data]\nclients = 6\n[training]\nsteps = 1\n[federation]\nrounds = 300\ncohort = 6\n"

@@ -27,6 +27,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Study:
         )
 
 
+@pytest.mark.ci
 def test_the_worst_clients_stand_beside_the_leading_metric(study: Study) -> None:
     heads = ["rule", "accuracy (%)", IN_WORDS, "runs"]
     assert re.split("  +", str(study).splitlines()[0]) == heads
@@ -40,6 +41,7 @@ def test_the_worst_clients_stand_beside_the_leading_metric(study: Study) -> None
     assert float(first[WORST]) == study.runs[0].metrics[WORST]
 
 
+@pytest.mark.ci
 def test_figures_and_the_paper_table_show_only_the_leading_metric(study: Study) -> None:
     drawn = {path.name.partition("-")[0] for path in (study.folder / "figures").iterdir()}
     assert drawn == {"accuracy"}
@@ -48,6 +50,7 @@ def test_figures_and_the_paper_table_show_only_the_leading_metric(study: Study) 
     assert study.table().metrics == ("accuracy",)
 
 
+@pytest.mark.ci
 def test_compare_shows_the_worst_clients_unless_a_metric_is_requested(
     study: Study, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -25,6 +25,7 @@ def means(table):
     return {metric: estimate.mean for metric, estimate in row.estimates.items()}
 
 
+@pytest.mark.ci
 def test_the_stored_study_shows_the_chosen_metrics_and_costs(tmp_path):
     study(tmp_path, metrics=["loss", "accuracy"], against=["upload"], target=100.0)
     found = means(Study.open(tmp_path).table())
@@ -34,6 +35,7 @@ def test_the_stored_study_shows_the_chosen_metrics_and_costs(tmp_path):
     assert any(tmp_path.glob("figures/loss-by-upload-*.svg"))
 
 
+@pytest.mark.release
 def test_a_measurement_is_added_to_finished_runs_and_follows_their_rounds(tmp_path):
     [run] = study(tmp_path).runs
     began = (run.folder / "environment.json").stat().st_mtime_ns
@@ -43,7 +45,7 @@ def test_a_measurement_is_added_to_finished_runs_and_follows_their_rounds(tmp_pa
     assert means(study(tmp_path, rounds=3, metrics=["upload_MB"]).table()) == {"upload_MB": pytest.approx(3 * ROUND_MB)}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_membership_auc_is_that_of_the_audit(tmp_path):
     done = study(tmp_path, metrics=["membership_auc"])
     [finding] = fedgen.audit(done.runs[0].folder).findings
@@ -51,12 +53,14 @@ def test_the_membership_auc_is_that_of_the_audit(tmp_path):
     assert done.table().lower_is_better("membership_auc")
 
 
+@pytest.mark.ci
 def test_a_measurement_that_does_not_apply_leaves_the_other_columns(tmp_path):
     with pytest.warns(UserWarning, match="memory_MB .* pretrained model"):
         done = study(tmp_path, metrics=["accuracy", "memory_MB"])
     assert list(means(done.table())) == ["accuracy"]
 
 
+@pytest.mark.ci
 def test_a_misspelt_metric_is_named_and_loses_no_run(tmp_path):
     with pytest.raises(SettingError, match=r"'acuracy'.*'accuracy'"):
         study(tmp_path, metrics=["acuracy"])

@@ -49,6 +49,7 @@ def study(_here: None, tmp_path_factory: pytest.TempPathFactory) -> Study:
     return sweep(SMALL, out=tmp_path_factory.mktemp("labels") / "study", grid=GRID, labels=LABELS)
 
 
+@pytest.mark.ci
 def test_tables_figures_and_pages_use_the_labels(study: Study, capsys: pytest.CaptureFixture[str]) -> None:
     assert str(study).splitlines()[0].split("  ")[:2] == ["skew_1 & <b>", "défense {β}"]
     read = {name: (study.folder / name).read_text("utf-8") for name in ("table.md", "table.tex", "paper.tex")}
@@ -67,6 +68,7 @@ def test_tables_figures_and_pages_use_the_labels(study: Study, capsys: pytest.Ca
     assert capsys.readouterr().out.count("none at all") == 4
 
 
+@pytest.mark.ci
 def test_csv_files_have_raw_keys_and_values_instead_of_labels(study: Study) -> None:
     for name in ("table.csv", "runs.csv"):
         with (study.folder / name).open(encoding="utf-8", newline="") as file:
@@ -74,6 +76,7 @@ def test_csv_files_have_raw_keys_and_values_instead_of_labels(study: Study) -> N
         assert (first["data.partition.alpha"], first["aggregation.rule"]) == ("0.1", "mean")
 
 
+@pytest.mark.release
 def test_changed_labels_rerun_nothing(study: Study) -> None:
     before = {run.folder: (run.folder / "result.json").stat().st_mtime_ns for run in study.runs}
     again = sweep(SMALL, out=study.folder, grid=GRID, labels={"rule": "defence"})
@@ -84,6 +87,7 @@ def test_changed_labels_rerun_nothing(study: Study) -> None:
     sweep(SMALL, out=study.folder, grid=GRID, labels=LABELS)
 
 
+@pytest.mark.ci
 def test_a_long_label_fits_into_a_figure(study: Study, tmp_path: Path) -> None:
     runs = [replace(run, study_labels=Labels({"alpha": 40 * "long\n"})) for run in study.planned]
     found = table_of(with_settings(runs))
@@ -92,6 +96,7 @@ def test_a_long_label_fits_into_a_figure(study: Study, tmp_path: Path) -> None:
     assert all(picture.canvas and picture.canvas.width < 700 for picture in figures(found, []))
 
 
+@pytest.mark.ci
 def test_a_sentence_may_begin_with_a_symbol(study: Study) -> None:
     every = [replace(run, metrics={**run.metrics, "validation_accuracy": 0.5}) for run in study.planned]
     for text, first in (("η", "η chosen from"), ("step size", "Step size chosen from")):
@@ -99,6 +104,7 @@ def test_a_sentence_may_begin_with_a_symbol(study: Study) -> None:
         assert choice_of(runs, "validation_accuracy", ["data.partition.alpha"]).sentences[0].startswith(first)
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(which("pdflatex") is None, reason="needs pdflatex")
 def test_labels_work_in_latex(study: Study, tmp_path: Path) -> None:
     body = "".join(rf"\input{{{study.folder / name}}}" for name in ("table.tex", "paper.tex"))

@@ -39,6 +39,7 @@ def plain_sum(distribution, start, steps, directions, units):
     return ((total + HALF_WIDTH) % (2 * HALF_WIDTH) - HALF_WIDTH).float() * GRID.unit
 
 
+@pytest.mark.ci
 @given(st.sampled_from(["signs", "normal"]), st.sampled_from([100, HALF_WIDTH]), st.integers(1, 3), st.integers(0, 99))
 @settings(max_examples=100)
 def test_any_order_gives_the_exact_sum_even_beyond_the_limit(distribution, largest, replicas, seed):
@@ -103,7 +104,7 @@ def assert_agree(result, honest=range(6)):
     assert replay(result.folder).confirmed
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "model"),
     [
@@ -123,6 +124,7 @@ def test_with_as_many_hops_as_the_diameter_it_equals_the_server_mode(method, mod
     assert replay(results[1].folder).confirmed
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("topology", ["ring", "star", "exponential", {"name": "epidemic", "fanout": 1}])
 def test_all_peers_agree_despite_loss_churn_and_late_joiners(topology, flooded, run_in):
     faults = {"loss": 0.3, "late": 0.1, "churn": 0.1, "away": 3, "newcomers": [7, 50]}
@@ -131,6 +133,7 @@ def test_all_peers_agree_despite_loss_churn_and_late_joiners(topology, flooded, 
     assert_agree(result)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "byzantine",
     [{"attack": "sign_flip"}, {"attack": "alie", "per_neighbour": True}, {"attack": "forged", "start": 4}],
@@ -141,6 +144,7 @@ def test_byzantine_peers_do_not_split_the_network(byzantine, flooded, run_in):
     assert_agree(run_in(flooded(gossip=gossip, byzantine={"clients": [0, 1], **byzantine})), range(2, 6))
 
 
+@pytest.mark.ci
 def test_conflicting_messages_cancel(flooded, run_in):
     def models(attack):
         byzantine = {"clients": [0], "attack": attack, "per_neighbour": True}
@@ -149,6 +153,7 @@ def test_conflicting_messages_cancel(flooded, run_in):
     assert torch.equal(models("sign_flip"), models("scaling"))
 
 
+@pytest.mark.ci
 def test_traffic_is_counted_per_link_with_signatures(flooded, run_in):
     def traffic(name, **gossip):
         result = run_in(flooded(gossip={"topology": "ring", "hops": 3, **gossip}, tracking={"report": True}), name)
@@ -164,6 +169,7 @@ def test_traffic_is_counted_per_link_with_signatures(flooded, run_in):
     assert traffic("signed", signatures=True) == 3 * 4 + 3.5 * (3 + 64)
 
 
+@pytest.mark.ci
 def test_a_stopped_run_resumes_with_its_messages_in_flight(flooded, run_in):
     experiment = flooded(faults={"loss": 0.3}, runtime={"checkpoint_every": 1})
     whole = run_in(experiment)
@@ -174,14 +180,15 @@ def test_a_stopped_run_resumes_with_its_messages_in_flight(flooded, run_in):
     assert_agree(resume(whole.folder, rounds=15))
 
 
+@pytest.mark.ci
 def test_early_stopping_drains_too(flooded, run_in):
     result = run_in(flooded(60, federation={"stop": {"on": "train_loss", "patience": 2, "min_delta": 5.0}}))
     assert result.rounds < 60
     assert_agree(result)
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
+@pytest.mark.release
+@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.needs("ray"))])
 def test_every_backend_gives_the_same_bits(backend, flooded, run_in):
     serial = flooded(faults={"loss": 0.2}, training={"block": 2})
     assert run_in(serial.replace(runtime={"backend": backend, "workers": 2})).sha256 == run_in(serial, "serial").sha256
@@ -205,6 +212,7 @@ def test_settings_that_flooding_does_not_support_are_refused(tables, message, fl
         run_in(flooded(**tables))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("byzantine", [{}, {"clients": 1, "attack": "alie"}])
 def test_rounds_in_which_every_peer_is_offline(byzantine, flooded, run_in):
     result = run_in(flooded(faults={"churn": 0.999, "away": 2, "churn_rounds": [4, 11]}, byzantine=byzantine))
@@ -212,10 +220,12 @@ def test_rounds_in_which_every_peer_is_offline(byzantine, flooded, run_in):
     assert_agree(result, range(6))
 
 
+@pytest.mark.ci
 def test_a_message_that_only_forgers_hold_reaches_the_others_in_the_drain(flooded, run_in):
     assert_agree(run_in(flooded(byzantine={"clients": [0, 1, 2], "attack": "forged", "start": 4})), range(3, 6))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("start", ["none", "lda"])
 def test_peers_start_from_the_setup_exchange_of_ggeur(start, flooded, run_in, monkeypatch):
     experiment = flooded(4, gossip={"topology": "ring"})
@@ -229,6 +239,7 @@ def test_peers_start_from_the_setup_exchange_of_ggeur(start, flooded, run_in, mo
         replay(result.folder)
 
 
+@pytest.mark.ci
 def test_peers_start_from_the_model_of_a_gossip_run(flooded, tiny, run_in):
     training = {"steps": 30, "optimizer": {"lr": 0.5}}
     earlier = run_in(tiny(data={"clients": 6}, training=training, federation={"mode": "gossip"}), "earlier")

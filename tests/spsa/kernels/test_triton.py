@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -14,11 +13,9 @@ from pretended import GPU, PretendedGpu
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.spsa.directions import add_signs, choose_gpu_kernel
 
-needs_triton = pytest.mark.skipif(find_spec("triton") is None, reason="triton is not installed (make extratest)")
 
-
-@pytest.mark.triton
-@needs_triton
+@pytest.mark.ci
+@pytest.mark.needs("triton")
 def test_the_kernel_in_the_interpreter(tmp_path: Path) -> None:
     """In another process, as Triton reads the variable when it is imported."""
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}", str(HELPERS / "triton_cases.py")]
@@ -26,8 +23,9 @@ def test_the_kernel_in_the_interpreter(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.triton
-@needs_triton
+@pytest.mark.ci
+@pytest.mark.release(unless=["1-8-i64-80"])
+@pytest.mark.needs("triton")
 @pytest.mark.parametrize("architecture", [80, 90])
 @pytest.mark.parametrize(("count", "bits", "size"), [(1, 1, "i64"), (8, 1, "i32"), (1, 8, "i64")])
 def test_the_kernel_compiles_for_a100_and_h100(

@@ -29,7 +29,7 @@ def plain(name: str, counts: list[int], batch_size: int, length: tuple[Any, Any]
     return replace(task, start=task.start[:1].expand(len(counts), -1)) if common else task
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", NAMES)
 @given(COUNTS, st.integers(1, 5), FEW, st.integers(0, 9), st.booleans())
 @settings(max_examples=30)
@@ -40,7 +40,7 @@ def test_updates_equal_those_of_the_reference_engine(
     assert_close(Deferred().train(task), Reference().train(task), task.start)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", NAMES)
 @given(COUNTS, st.integers(1, 5), FEW, st.integers(0, 9))
 @settings(max_examples=30)

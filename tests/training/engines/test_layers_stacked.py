@@ -54,6 +54,8 @@ def test_every_registered_layer_has_cases() -> None:
     assert set(CASES) == set(LAYERS)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(("make", "shape"), EACH_CASE, ids=[f"{make()}-{shape}" for make, shape in EACH_CASE])
 @pytest.mark.parametrize("common", [False, True])
 @given(n=st.integers(1, 4), b=st.integers(1, 3), seed=st.integers(0, 99))

@@ -43,6 +43,7 @@ def layers(draw: st.DrawFn) -> tuple[nn.Module, tuple[int, ...]]:
     return kinds[sides - 1](inner, outer, each(1, 3), **options), (inner, *each(6, 8))
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:Using padding=.same.")
 @given(layers(), st.integers(0, 99), st.booleans())
 def test_matrix_products_match_torchs_convolutions(

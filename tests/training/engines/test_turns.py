@@ -116,6 +116,8 @@ def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:
         torch.testing.assert_close(fast.optimizer_state[name], value, rtol=1e-2, atol=1e-4)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["duel-sequential"])
 @pytest.mark.parametrize(("name", "engine"), ENGINES)
 @settings(max_examples=15)
 @given(
@@ -146,6 +148,7 @@ def test_an_alternating_update_changes_only_its_own_columns(engine: str, turn: s
     assert int(changed.max()) < own.objective.columns.stop
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", ["reference", "sequential", "vmap", "stacked"])
 def test_a_clients_random_numbers_do_not_depend_on_its_block(engine: str) -> None:
     model = gan()
@@ -182,7 +185,8 @@ def test_derivatives_are_gradients_and_train_nothing(engine: str) -> None:
         torch.testing.assert_close(gradients[client], expected[objective.columns], rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["diverse as it is"])
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=10)
 @given(
@@ -269,6 +273,7 @@ def with_own_generator() -> Model:
     return Model(make, cross_entropy, {}, seed=3)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "engine"),
     [
@@ -289,6 +294,7 @@ def test_the_engine_of_a_gan_is_found_by_trial(model: Model, engine: str) -> Non
             choose_engine("stacked", model, x, y)
 
 
+@pytest.mark.ci
 def test_stacked_trains_an_objective_on_features() -> None:
     task = task_of(with_objective(Featured()), [5, 3], Sgd(lr=0.01), 1)
     slow = registry.build("engine", "reference", {}).train(task)

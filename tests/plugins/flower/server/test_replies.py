@@ -127,6 +127,7 @@ FORMS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", FORMS)
 def test_attack_and_norm_limit_apply_to_the_delta(run, form):
     model, (note,), result = run(FLIP | LIMIT, *FORMS[form])
@@ -135,6 +136,8 @@ def test_attack_and_norm_limit_apply_to_the_delta(run, form):
     assert not any(record.clients.rejected or record.aggregation for record in result.records)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("form", ["weights", "changes"])
 @pytest.mark.parametrize(("radius", "factor"), [(1.0, 1.0), (np.linalg.norm(STEP) / 2, 0.5)])
 def test_clipping_acts_on_the_change(run, form, radius, factor):
@@ -142,6 +145,7 @@ def test_clipping_acts_on_the_change(run, form, radius, factor):
     np.testing.assert_allclose(model, START + 3 * factor * STEP)
 
 
+@pytest.mark.release
 def test_with_a_zero_model_the_server_step_reveals_whether_replies_are_deltas(run):
     zeros = {"start": 0 * START, "rounds": 4}
     np.testing.assert_allclose(run(FLIP, **zeros)[0], 4 * 0.6 * STEP)
@@ -157,6 +161,7 @@ def test_with_a_zero_model_the_server_step_reveals_whether_replies_are_deltas(ru
     np.testing.assert_allclose(run(FLIP, deltas, adds, "deltas", **zeros)[0], 4 * 0.6 * STEP)
 
 
+@pytest.mark.release
 def test_ambiguous_replies_need_a_setting_unless_the_strategy_is_from_flower(run):
     def halves(sent, k):
         return {"arrays": {"model": sent["arrays"][0] / 2 + STEP}}
@@ -182,6 +187,7 @@ BESIDE = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("other", BESIDE)
 def test_the_note_names_what_bypasses_attack_and_rule(run, other):
     records, words = BESIDE[other]
@@ -190,6 +196,8 @@ def test_the_note_names_what_bypasses_attack_and_rule(run, other):
     assert f"the {words} and scalar metrics bypass them" in note
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(("reply", "step"), [(weights, averages), (deltas, adds)])
 @pytest.mark.parametrize("in_one_list", [True, False])
 def test_control_variates_that_are_sent_and_returned_are_left_alone(run, reply, step, in_one_list):
@@ -207,11 +215,13 @@ def test_control_variates_that_are_sent_and_returned_are_left_alone(run, reply, 
     assert f"the arrays {'1' if in_one_list else 'control/0'!r}" in note
 
 
+@pytest.mark.ci
 def test_the_note_names_other_messages_whose_replies_hold_vectors(run):
     (note,) = run(MEDIAN, strategy=strategies.FedAvg, rounds=1)[1]
     assert not missing(note, "type 'evaluate'", "scalar metrics bypass")
 
 
+@pytest.mark.release
 def test_a_reply_may_hold_a_part_of_the_model(run):
     def send(model, k):
         return {"arrays": {"frozen": np.ones((5, 5)), "model": model}}
@@ -226,6 +236,7 @@ def test_a_reply_may_hold_a_part_of_the_model(run):
     )
 
 
+@pytest.mark.ci
 def test_raw_values_are_read_and_written_as_their_arrays_declare(run, monkeypatch):
     def raw(values):
         return {"arrays": [Array("float64", values.shape, "raw", values.tobytes())]}
@@ -237,6 +248,7 @@ def test_raw_values_are_read_and_written_as_their_arrays_declare(run, monkeypatc
     np.testing.assert_allclose(model, START + 3 * 0.6 * STEP)
 
 
+@pytest.mark.ci
 def test_a_second_model_is_covered_once_it_is_sent(run):
     def send(model, k):
         return {"arrays": [model] if (model == START).all() else [model, model[::-1]]}
@@ -264,6 +276,7 @@ ENCODED = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("encoding", ENCODED)
 def test_encoded_replies_run_plainly_and_are_refused_otherwise(run, encoding, monkeypatch):
     monkeypatch.setitem(globals(), "values_of", lambda content: {})
@@ -274,6 +287,7 @@ def test_encoded_replies_run_plainly_and_are_refused_otherwise(run, encoding, mo
     assert refused.value.result.rounds == 0
 
 
+@pytest.mark.ci
 def test_a_model_whose_large_arrays_are_encoded_is_refused(run):
     def send(model, k):
         return {"arrays": [np.outer(model, model), model]}
@@ -297,6 +311,7 @@ CLUSTERS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("received", CLUSTERS)
 def test_a_rule_aggregates_per_model(run, received):
     send, reply = CLUSTERS[received]
@@ -313,6 +328,7 @@ def test_a_rule_aggregates_per_model(run, received):
         run(MEDIAN, **app)
 
 
+@pytest.mark.release
 def test_personalised_models_can_be_attacked_but_not_aggregated(run):
     app = {"send": lambda models, k: {"arrays": [models[k]]}, "start": np.outer(np.arange(1, 6), START)}
     app["step"] = lambda models, replies: np.stack([reply["arrays"][0] for reply in replies])
@@ -322,11 +338,13 @@ def test_personalised_models_can_be_attacked_but_not_aggregated(run):
         run({"aggregation": {"rule": "median"}}, **app)
 
 
+@pytest.mark.ci
 def test_a_rule_is_refused_if_changes_do_not_show_their_model(run):
     with pytest.raises(fedgen.RunFailed, match="do not show which one they trained"):
         run(MEDIAN, deltas, adds, send=lambda model, k: {"a": [model], "b": [model[::-1].copy()]})
 
 
+@pytest.mark.ci
 def test_a_plain_run_admits_every_finite_reply(run):
     def reply(sent, k):
         return {"arrays": [START * 1e9], "examples": 0 if k else 1e12, "absent": [np.full(2, np.nan)]}
@@ -336,6 +354,7 @@ def test_a_plain_run_admits_every_finite_reply(run):
     assert (notes, result.state, result.records[-1].clients.admitted) == ([], "completed", 5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["ServerSideFixed", "ServerSideAdaptive"])
 def test_a_rule_is_refused_under_flowers_differential_privacy(run, name):
     sizes = {"noise_multiplier": 1e-6, "num_sampled_clients": 5} | ({"clipping_norm": 9.0} if "Fixed" in name else {})
@@ -346,6 +365,7 @@ def test_a_rule_is_refused_under_flowers_differential_privacy(run, name):
     assert run(FLIP, **app)[2].state == "completed"
 
 
+@pytest.mark.release
 def test_an_unused_wrapper_for_differential_privacy_does_not_count(run):
     def strategy():
         LegacyNoise(LegacyFedAvg(), 1.0, 1.0, 5)
@@ -354,12 +374,14 @@ def test_an_unused_wrapper_for_differential_privacy_does_not_count(run):
     assert run(MEDIAN, strategy=strategy)[2].state == "completed"
 
 
+@pytest.mark.ci
 def test_auto_asks_for_f_if_the_app_samples_few_clients(run):
     sampling = {"strategy": lambda: strategies.FedAvg(fraction_train=0.2, fraction_evaluate=0.0), "clients": 25}
     with pytest.raises(fedgen.RunFailed, match=r"f = 6.*25 clients.* 5 .*aggregation.f = 1"):
         run({"aggregation": {"rule": "auto"}}, **sampling)
 
 
+@pytest.mark.ci
 def test_an_app_cannot_catch_a_refusal(run):
     class Stubborn(Custom):
         def start(self, *arguments):

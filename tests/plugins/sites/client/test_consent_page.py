@@ -33,6 +33,7 @@ def explained(site: Site, **tables: Any) -> dict[str, str]:
 PRIVATE = {"privacy": {"unit": "sample", "epsilon": 2.0}, "federation": {"rounds": 5}}
 
 
+@pytest.mark.ci
 def test_the_page_states_the_noise_and_its_privacy_cost(site: Site, tmp_path: Path) -> None:
     words = explained(site, **PRIVATE)
     assert "epsilon 2, delta 1e-05" in words["What protects it"]
@@ -45,6 +46,7 @@ def test_the_page_states_the_noise_and_its_privacy_cost(site: Site, tmp_path: Pa
     assert words["How often"].startswith("100 times")
 
 
+@pytest.mark.release
 def test_the_page_names_the_changes_since_the_last_accepted_experiment(site: Site) -> None:
     assert "first experiment" in explained(site, **PRIVATE)["What is new"]
     offer = sites.offer_to(sites.NAMES, **PRIVATE)
@@ -55,6 +57,7 @@ def test_the_page_names_the_changes_since_the_last_accepted_experiment(site: Sit
     assert not missing(changes, offer.digest[:16], "federation.rounds is 6 (was 5)")
 
 
+@pytest.mark.release
 def test_the_page_describes_each_kind_of_training(tmp_path: Path, site: Site) -> None:
     site = sites.site(tmp_path, "basel")
     gossip = explained(site, federation={"mode": "gossip", "rounds": 3}, gossip={"topology": "complete"})
@@ -75,6 +78,7 @@ def visits(path: Path, ages: range) -> dict[str, str]:
     return {"name": "table", "path": str(path)}
 
 
+@pytest.mark.ci
 def test_a_check_shows_the_numbers_of_this_site(tmp_path: Path) -> None:
     visits(tmp_path / "basel.csv", range(30, 70))
     offer = sites.offer_to(sites.NAMES, visits(tmp_path / "test.csv", range(20, 91)))
@@ -82,6 +86,7 @@ def test_a_check_shows_the_numbers_of_this_site(tmp_path: Path) -> None:
     assert "30 to 69" in output
 
 
+@pytest.mark.ci
 def test_a_question_is_not_described_as_training(tmp_path: Path) -> None:
     visits(tmp_path / "basel.csv", range(30, 70))
     test = visits(tmp_path / "test.csv", range(20, 91))
@@ -97,6 +102,7 @@ def test_a_question_is_not_described_as_training(tmp_path: Path) -> None:
     assert not missing(words["What is new"], "everything", "method 'sgd'")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("ggeur", "privacy", "words"),
     [

@@ -76,6 +76,7 @@ def refusal(answer: Answer) -> str:
 # Secure aggregation.
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [3, 6, 9])
 def test_two_different_survivor_lists_unmask_nobody(count: int, tmp_path: Path) -> None:
     """Some are to open the list of all, and the others a list without them."""
@@ -102,6 +103,7 @@ def test_the_threshold_is_that_of_the_paper() -> None:
     assert all(2 * threshold(n) > n + ceil(n / 3) - 1 for n in range(2, 200))  # theorem 6.5
 
 
+@pytest.mark.ci
 def test_no_round_of_a_sum_can_be_skipped(tmp_path: Path) -> None:
     offer = offer_of(tmp_path, privacy=SECURE)
     runs = [Run(site, offer, keys=True) for site in network(tmp_path)]
@@ -113,6 +115,7 @@ def test_no_round_of_a_sum_can_be_skipped(tmp_path: Path) -> None:
     assert torch.equal(begun.opened(), runs[0].input(0) + runs[1].input(0) + runs[2].input(0))
 
 
+@pytest.mark.ci
 def test_signatures_of_an_earlier_attempt_unmask_nothing(tmp_path: Path) -> None:
     """The server chooses the name of a sum, and may use one again after the sites have drawn new keys."""
     offer = offer_of(tmp_path, privacy=SECURE)
@@ -125,6 +128,7 @@ def test_signatures_of_an_earlier_attempt_unmask_nothing(tmp_path: Path) -> None
         again.step(0, UNMASKING, left=everybody, signatures=again.signatures(everybody, [0]) | earlier)
 
 
+@pytest.mark.ci
 def test_sites_with_different_experiments_cannot_be_summed(tmp_path: Path) -> None:
     """The others would be asked about rows that they do not have."""
     offers = [offer_of(tmp_path, privacy=SECURE, **once("question", where=where)) for where in ([], ["age > 110"])]
@@ -133,7 +137,7 @@ def test_sites_with_different_experiments_cannot_be_summed(tmp_path: Path) -> No
         Sum(runs, -1)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("second_run", "ab")
 def test_a_site_refuses_a_second_different_input_for_a_round(second_run: str, tmp_path: Path) -> None:
     """With another state of one site, two sums would differ by its update; it is never asked to open them."""
@@ -151,7 +155,7 @@ def test_a_site_refuses_a_second_different_input_for_a_round(second_run: str, tm
         round_one(second_run, {0: {}})
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_new_noise_counts_as_a_different_input(tmp_path: Path) -> None:
     offer = offer_of(tmp_path, **{**DP_SGD, "privacy": {**DP_SGD["privacy"], **SECURE}})
     hospitals = network(tmp_path)
@@ -163,6 +167,7 @@ def test_new_noise_counts_as_a_different_input(tmp_path: Path) -> None:
     Sum([Run(site, offer, "b", keys=True) for site in hospitals], 0)
 
 
+@pytest.mark.ci
 def test_the_minimum_size_of_a_sum_is_stated_and_enforced(tmp_path: Path) -> None:
     names = [f"site{number}" for number in range(12)]
     offer = offer_of(tmp_path, names, privacy=SECURE, federation={"cohort": 3})
@@ -174,12 +179,14 @@ def test_the_minimum_size_of_a_sum_is_stated_and_enforced(tmp_path: Path) -> Non
     assert "allow.fewest_participants = 2" in reason  # `sites ask` has no cohort
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("fewest", "helpers"), [(2, 1), (3, 2)])
 def test_the_page_says_how_many_colluders_reveal_an_answer(fewest: int, helpers: int, tmp_path: Path) -> None:
     offer = offer_of(tmp_path, privacy=SECURE, federation={"min_clients": fewest})
     assert f"unless {helpers} or more of them" in page(hospital(tmp_path, patients(40)), offer)["What protects it"]
 
 
+@pytest.mark.ci
 def test_noise_of_unknown_peers_is_not_counted(tmp_path: Path) -> None:
     offer = offer_of(tmp_path, privacy=SECURE, **once("question", epsilon=1.0))
     assert "name their keys in `peers`" in refusal(offered(hospital(tmp_path, patients(40), epsilon=1.0), offer))
@@ -213,6 +220,7 @@ INTERVALS: dict[str, tuple[list[int], list[float]]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("edges", "rows"), INTERVALS.values(), ids=INTERVALS)
 def test_intervals_cover_every_value(edges: list[int], rows: list[float], tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40), epsilon=1.0)
@@ -223,6 +231,7 @@ def test_intervals_cover_every_value(edges: list[int], rows: list[float], tmp_pa
     assert "first value and increase" in refusal(run.ask(request))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("column", "missing"), [*product(["age", "ward"], get_args(Missing))])
 def test_no_row_is_left_out_under_an_epsilon(column: str, missing: str, tmp_path: Path) -> None:
     site = hospital(tmp_path, [("", 70, "", "icu"), *patients(39)], epsilon=1.0)
@@ -273,6 +282,7 @@ def test_a_row_counts_once_in_a_histogram() -> None:
 # The one exit.
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{"data": {"client_test": 0.2}}, {"federation": {"mode": "gossip", "rounds": 2}}])
 def test_rows_are_read_only_inside_the_outlet(
     tables: dict[str, Any],
@@ -311,6 +321,7 @@ def test_rows_are_read_only_inside_the_outlet(
     assert readers == ({"offer", "peer trains"} if gossips else {"offer", "train", "measure", "model"})
 
 
+@pytest.mark.ci
 def test_the_reply_beside_a_masked_update_is_independent_of_the_rows(tmp_path: Path) -> None:
     """A token that depends on a hash of the samples would let the server check a guess of one row."""
     privacy = {**DP_SGD["privacy"], **SECURE}
@@ -326,6 +337,7 @@ def test_the_reply_beside_a_masked_update_is_independent_of_the_rows(tmp_path: P
     assert replies[0] == replies[1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ward", ["day", "kidney"])
 def test_joining_does_not_reveal_whether_two_readings_of_the_file_agree(ward: str, tmp_path: Path) -> None:
     """Both scalings give the same samples exactly if nobody is in the ward "kidney"."""
@@ -336,6 +348,7 @@ def test_joining_does_not_reveal_whether_two_readings_of_the_file_agree(ward: st
         assert Run(site, replace(offer, preparation={**offer.preparation, "scaling": scaling})).gate.requires_noise
 
 
+@pytest.mark.ci
 def test_a_failure_stops_every_experiment_until_an_operator_accepts(tmp_path: Path) -> None:
     site = hospital(tmp_path, [(130, 70, "day", "icu"), *patients(39)], epsilon=9.0)
     offer, other = (offer_of(tmp_path, experiment={"name": name}, **DP_SGD) for name in "ab")
@@ -351,18 +364,21 @@ def test_a_failure_stops_every_experiment_until_an_operator_accepts(tmp_path: Pa
     assert "samples" in offered(site, offer).reply
 
 
+@pytest.mark.ci
 def test_a_failure_in_a_round_stops_the_run(tmp_path: Path) -> None:
     tables = {**DP_SGD, "training": {"steps": 2, "optimizer": {"lr": 1e60}}}
     run = Run(hospital(tmp_path, patients(40)), offer_of(tmp_path, **tables))
     assert [next(iter(run.ask(run.request(round)).reply)) for round in (0, 1)] == ["failed", "waiting"]
 
 
+@pytest.mark.ci
 def test_a_failure_stops_an_experiment_with_noise_only_on_statistics(tmp_path: Path) -> None:
     site = hospital(tmp_path, [(130, 70, "day", "icu"), *patients(39)])
     offer = offer_of(tmp_path, **GGEUR)
     assert [next(iter(offered(site, offer).reply)) for _ in range(2)] == ["failed", "waiting"]
 
 
+@pytest.mark.ci
 def test_an_operator_must_accept_every_new_way_to_read_the_file(tmp_path: Path) -> None:
     """Else the server would narrow a range until the file does not fit."""
     site = hospital(tmp_path, patients(40), epsilon=9.0)
@@ -374,6 +390,7 @@ def test_an_operator_must_accept_every_new_way_to_read_the_file(tmp_path: Path) 
     assert "samples" in offered(site, narrower).reply
 
 
+@pytest.mark.ci
 def test_local_noise_covers_everything_that_is_sent(tmp_path: Path) -> None:
     run = Run(hospital(tmp_path, [(115, 70, "day", "icu"), *patients(39)]), offer_of(tmp_path, **LOCAL))
     assert given(run.ask(run.request(0))).reply["metrics"] == {}
@@ -385,6 +402,7 @@ def test_local_noise_covers_everything_that_is_sent(tmp_path: Path) -> None:
     assert federation.privacy_mechanism.sent(torch.tensor([[np.nan, -np.inf, 3e38]]), context).isfinite().all()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [DP_SGD, GGEUR], ids=["dp-sgd", "ggeur"])
 def test_rows_are_held_out_by_a_secret_of_the_site(tables: dict[str, Any], tmp_path: Path) -> None:
     offer = offer_of(tmp_path, data={"client_test": 0.5}, **tables)
@@ -414,6 +432,7 @@ class OwnMean(LocalSgd):
         return {**state, "model": state["model"] + inbox.updates.collect().mean(0)}
 
 
+@pytest.mark.ci
 def test_a_site_sends_nothing_that_lacks_the_required_noise(tmp_path: Path) -> None:
     part = f"{__name__}:OwnLoop"
     offer = offer_of(tmp_path, **{**DP_SGD, "training": {"method": part}})
@@ -422,6 +441,7 @@ def test_a_site_sends_nothing_that_lacks_the_required_noise(tmp_path: Path) -> N
     assert "its method has added none" in run.site.log.path.read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "unit", "mode"),
     [(OwnLoop, "sample", "star"), (OwnLoop, "sample", "gossip"), (OwnMean, "participant", "star")],
@@ -442,6 +462,7 @@ def test_a_simulation_fails_if_a_round_is_not_charged(method: type, unit: str, m
 # Small groups.
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("question", "rows"),
     [
@@ -459,6 +480,7 @@ def test_one_question_reveals_no_small_group(question: dict[str, Any], rows: sli
     assert answer.sum() > 40 or question["ask"] == "count"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("ages", "pulses", "ask"),
     [
@@ -489,6 +511,7 @@ def test_weak_noise_does_not_waive_the_minimum_group_size(noise: dict[str, float
 # What is shown.
 
 
+@pytest.mark.ci
 def test_the_page_says_which_answers_have_no_noise(tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40))
     wrapper = {"name": "ggeur", "epsilon": 1.0, "clip": 5.0}
@@ -499,6 +522,7 @@ def test_the_page_says_which_answers_have_no_noise(tmp_path: Path) -> None:
     assert "The training loss" not in page(site, offer_of(tmp_path, **LOCAL))["What leaves this site"]
 
 
+@pytest.mark.ci
 def test_the_page_counts_metrics_among_the_answers_without_noise(tmp_path: Path) -> None:
     """The site is not in the cohort of the only round, but judges the model."""
     wrapper = {"name": "ggeur", "epsilon": 1.0, "clip": 5.0}
@@ -509,13 +533,13 @@ def test_the_page_counts_metrics_among_the_answers_without_noise(tmp_path: Path)
         assert protection.startswith("Noise covers only 1 of the")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_large_delta_does_not_make_weak_noise_a_protection(tmp_path: Path) -> None:
     offer = offer_of(tmp_path, **{**DP_SGD, "privacy": {**DP_SGD["privacy"], "delta": 0.99}})
     assert page(hospital(tmp_path, patients(40)), offer)["What protects it"].startswith("Almost nothing")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("noisy", [False, True])
 def test_the_card_has_the_epsilon_of_the_ledger(noisy: bool, tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40))
@@ -543,6 +567,7 @@ def test_a_check_downloads_no_model(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 # Versions.
 
 
+@pytest.mark.ci
 def test_a_version_mismatch_names_both_versions(joined: Any, tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40))
     message = refusal(site.answer(b"", {"client": 0, "format": PROTOCOL + 1, "fedgen": "9.0.0"}))

@@ -389,6 +389,7 @@ def check_episodes(outlier: Patient, limited: bool, drawn: list[Any]) -> None:
         assert not limited or max(map(charged, pair.sites)) <= ALLOWED * 1.0001
 
 
+@pytest.mark.ci
 @settings(max_examples=12, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
 @example(INFANT, True, episodes("marginals", "mean", "ggeur"))
 @example(INFANT, False, episodes("local", "balanced", "held out", "ggeur alone"))
@@ -405,10 +406,9 @@ def test_every_difference_between_neighbouring_datasets_is_charged(
     check_episodes(outlier, limited, drawn)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @settings(max_examples=600, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
 @given(OUTLIERS, st.booleans(), st.lists(EPISODES, min_size=1, max_size=3))
-@pytest.mark.exhaustive
 def test_every_difference_between_neighbouring_datasets_is_charged_in_more_cases(
     outlier: Patient, limited: bool, drawn: list[Any]
 ) -> None:

@@ -61,6 +61,7 @@ def asked(offer: Offer) -> bytes:
     return bundle({"kind": "offer", "offer": offer.record()}, {})
 
 
+@pytest.mark.ci
 def test_a_site_reports_only_its_number_of_samples(site: Callable[..., Site]) -> None:
     response = site().answer(asked(digits()), {"client": 0}).reply
     assert response.keys() == {"format", "fedgen", "torch", "samples", "tested"}
@@ -137,6 +138,7 @@ def manifest(offer: Offer, **changes: Any) -> bytes:
     return bundle({"kind": "charter", "charter": agreed.record()}, {})
 
 
+@pytest.mark.ci
 def test_data_that_changed_during_a_run_are_refused(site: Callable[..., Site], tmp_path: Path) -> None:
     offer = digits()
     assert "joined" in site().answer(manifest(offer), {"client": 0}).reply
@@ -154,7 +156,7 @@ def test_an_error_that_quotes_samples_stays_in_the_log(site: Callable[..., Site]
     assert not missing(there.log.path.read_text(), "'10'", "none of the classes")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=200), st.dictionaries(st.text(max_size=5), st.none() | st.integers() | st.text(max_size=5)))
 def test_a_site_answers_any_request(tmp_path_factory: pytest.TempPathFactory, body: bytes, own: Any) -> None:
@@ -222,6 +224,7 @@ def test_all_participants_take_part_unless_the_experiment_says_otherwise() -> No
     assert for_sites(Experiment(federation={"cohort": 2, "min_clients": 1}), file).cohort_size == 2
 
 
+@pytest.mark.ci
 def test_a_site_sends_no_more_than_the_experiment_asks_for(site: Callable[..., Site]) -> None:
     offer = digits(federation='{"rounds": 2}')
     there = site()
@@ -248,6 +251,7 @@ def test_noise_that_the_site_adds_gives_a_guarantee(site: Callable[..., Site]) -
     assert site(epsilon=9.0).answer(asked(offer), {"client": 0}).reply["samples"] == 9
 
 
+@pytest.mark.ci
 def test_the_privacy_cost_of_all_runs_together_is_limited(site: Callable[..., Site]) -> None:
     tables = {"privacy": '{"epsilon": 8.0, "unit": "sample"}', "federation": '{"rounds": 1}'}
     offer = digits(**tables, aggregation='{"weights": "equal"}')
@@ -276,6 +280,7 @@ def test_an_operators_corrections_apply_at_once(site: Callable[..., Site], tmp_p
     assert there.answer(asked(digits()), {"client": 0}).reply["samples"] == 7
 
 
+@pytest.mark.ci
 def test_a_participant_checks_its_data_without_a_network(tmp_path: Path) -> None:
     patients = ROOT / "examples" / "patients.csv"
     file = SitesFile(tmp_path / "sites.toml", keys(test={"name": "table", "path": str(patients)}))
@@ -297,6 +302,7 @@ def test_a_participant_checks_its_data_without_a_network(tmp_path: Path) -> None
     assert re.search(r"ward +category +kidney \d+ %", output)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("outside", "factor", "words"),
     [
@@ -326,6 +332,7 @@ def test_units_are_compared_with_a_schema_too(outside: str, factor: float, words
     assert not missing(output, "'ward'", "40 of 40", "'other'", "'Herz' is 'day'")
 
 
+@pytest.mark.ci
 def test_site_check_also_checks_the_certificate_and_the_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = str(tmp_path / "basel.toml")
     assert main(["site", "init", file]) == 0
@@ -340,6 +347,7 @@ def test_site_check_also_checks_the_certificate_and_the_key(tmp_path: Path, caps
     assert f"{tmp_path / 'basel.key'} has no private key; " in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_target_epsilon_keeps_losses_at_the_site(site: Callable[..., Site]) -> None:
     offer = digits(privacy='{"epsilon": 8.0, "unit": "sample"}', aggregation='{"weights": "equal"}')
     there = site()

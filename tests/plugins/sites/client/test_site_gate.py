@@ -65,7 +65,7 @@ ACTIONS = st.tuples(
 )
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(ACTIONS, min_size=4, max_size=12))
 def test_no_server_gets_more_than_is_allowed(
@@ -95,6 +95,7 @@ def test_no_server_gets_more_than_is_allowed(
     assert compose_epsilon(tuple(taken), 1e-5) <= 1.5 * 1.0001
 
 
+@pytest.mark.ci
 def test_an_answer_is_given_once_and_costs_once(site: Callable[..., Site], tmp_path: Path) -> None:
     """An answer is stored before it is sent, so a restarted site repeats it."""
     allow = {"epsilon": 1.0}
@@ -106,6 +107,7 @@ def test_an_answer_is_given_once_and_costs_once(site: Callable[..., Site], tmp_p
     assert json.loads(lines[-1])["spent"][0]["multiplier"] > 0
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("tolerating_bugs")  # the damaged ledger raises a KeyError
 def test_a_process_that_dies_while_it_writes_has_sent_nothing(site: Callable[..., Site], tmp_path: Path) -> None:
     allow = {"epsilon": 1.0}
@@ -121,6 +123,7 @@ def test_a_process_that_dies_while_it_writes_has_sent_nothing(site: Callable[...
     assert "ledger.jsonl is damaged" in (tmp_path / "basel.state" / "log.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_nothing_without_noise_is_sent_under_an_epsilon(site: Callable[..., Site]) -> None:
     """Labels, losses and exact metrics are answers, too."""
     there = site({"epsilon": 1.0, "tell": ["label_counts"]})
@@ -138,6 +141,7 @@ def asked(offer: Offer) -> bytes:
     return bundle({"kind": "offer", "offer": offer.record()}, {})
 
 
+@pytest.mark.ci
 def test_a_run_spends_the_budget_of_its_experiment(site: Callable[..., Site]) -> None:
     """Also where the participant has named no epsilon of its own."""
     server = Asking(site(), private(2))
@@ -146,6 +150,7 @@ def test_a_run_spends_the_budget_of_its_experiment(site: Callable[..., Site]) ->
     assert "the privacy budget of its experiment" in refused(answers[-1])
 
 
+@pytest.mark.ci
 def test_without_noise_the_number_of_answers_is_limited(site: Callable[..., Site]) -> None:
     """In a run, and over all names of runs; a person can allow as many again."""
     offer = offer_to(NAMES, federation={"rounds": 1}, training={"steps": 1})
@@ -174,6 +179,7 @@ BROADCASTS: dict[str, tuple[dict[str, Any], str]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("changes", "reason"), BROADCASTS.values(), ids=BROADCASTS)
 def test_a_broadcast_must_match_the_experiment(changes: Any, reason: str, site: Callable[..., Site]) -> None:
     server = Asking(site(), offer_to(NAMES, training={"steps": 1}))
@@ -187,6 +193,7 @@ def test_noise_requires_finite_values(site: Callable[..., Site]) -> None:
     assert "not finite, or beyond" in refused(server.train(0, start=np.inf))
 
 
+@pytest.mark.ci
 def test_rounds_outside_the_sites_cohorts_are_refused(site: Callable[..., Site]) -> None:
     server = Asking(site(), offer_to(NAMES, federation={"rounds": 9, "cohort": 1}, training={"steps": 1}))
     mine = [round for round in range(9) if 0 in torch.cat(server.federation.cohort(round, False))]
@@ -195,6 +202,7 @@ def test_rounds_outside_the_sites_cohorts_are_refused(site: Callable[..., Site])
     assert [round for round in range(9) if "token" in replies[round]] == mine
 
 
+@pytest.mark.ci
 def test_the_model_is_evaluated_as_often_as_the_experiment_says(site: Callable[..., Site]) -> None:
     often = {"rounds": 5, "evaluate_every": 2}
     offer = offer_to(NAMES, federation=often, data={"client_test": 0.2}, training={"steps": 1})
@@ -216,6 +224,7 @@ NUMBERS: dict[str, tuple[dict[str, Any], str]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("own", "reason"), NUMBERS.values(), ids=NUMBERS)
 def test_numbers_from_the_server_are_validated(
     own: Any, reason: str, site: Callable[..., Site], tmp_path: Path
@@ -226,6 +235,8 @@ def test_numbers_from_the_server_are_validated(
     assert {*tmp_path.rglob("*")} == before
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"])
 @pytest.mark.parametrize(
     "run_id", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
 )
@@ -300,6 +311,7 @@ def test_invalid_offers_and_those_that_name_files_or_code_of_the_site_are_refuse
     assert reason in refused(site().answer(asked(change(offer_to(NAMES))), {"client": 0}))
 
 
+@pytest.mark.ci
 def test_an_operator_accepts_a_whole_experiment(site: Callable[..., Site], tmp_path: Path) -> None:
     """Another one with the digits that are shown is another one."""
     careful = site({"experiments": "ask"})
@@ -316,6 +328,7 @@ def test_an_operator_accepts_a_whole_experiment(site: Callable[..., Site], tmp_p
     assert "another experiment begins with the digits" in refused(careful.answer(asked(other), {"client": 0}))
 
 
+@pytest.mark.ci
 def test_label_counts_that_the_site_did_not_report_are_refused(site: Callable[..., Site]) -> None:
     """With them, generators would say how frequent each label is here."""
     held = ((3,) * 10,) * 3
@@ -326,6 +339,7 @@ def test_label_counts_that_the_site_did_not_report_are_refused(site: Callable[..
     assert "has not reported" in refused(Asking(there, offer_to(NAMES), held=((4,) * 10,) * 3).join())
 
 
+@pytest.mark.ci
 def test_private_marginals_refuse_to_drop_rows_with_missing_values(site: Callable[..., Site], tmp_path: Path) -> None:
     """The server says which cells count as empty, and would learn how many there are of any."""
     table = {
@@ -371,7 +385,7 @@ HONEST: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("name", HONEST)
 def test_an_honest_run_gets_all_that_is_allowed(name: str, joined: Any, tmp_path: Path) -> None:
     post = joined(sites.shared_out(experiment(), tmp_path))
@@ -397,6 +411,7 @@ def test_an_honest_run_gets_all_that_is_allowed(name: str, joined: Any, tmp_path
     assert (found.state, found.privacy["epsilon"]["sample"]) == ("completed", pytest.approx(expected, rel=0.01))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [

@@ -56,6 +56,7 @@ READERS = {
 """Parameters that name a component as plain text."""
 
 
+@pytest.mark.ci
 def test_the_table_classifies_every_setting_component_and_parameter() -> None:
     """A new one needs a `classification` on its class, or a row in fedgen/settings/allowlist.py."""
     assert dict(everything()) | READERS == {name: row.kind for name, row in TABLE.items()}

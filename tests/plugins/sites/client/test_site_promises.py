@@ -18,6 +18,7 @@ PRIVATE: dict[str, Any] = {"federation": {"rounds": 1}, "training": {"steps": 1}
 PER_SAMPLE = {"epsilon": 1.0, "unit": "sample"}
 
 
+@pytest.mark.covering_set
 @pytest.mark.parametrize("section", ["gossip", "federation"])
 @pytest.mark.parametrize("topology", ['"file"', '{ name = "file" }', '{ name = "file", path = "g.txt", edges = [] }'])
 def test_no_key_names_the_file_of_a_graph(section: str, topology: str, tmp_path: Path) -> None:
@@ -45,6 +46,7 @@ def test_a_reader_is_pinned_and_below_the_working_folder(
     assert reason in answer.reply["refused"]
 
 
+@pytest.mark.release
 def test_the_page_states_the_limit_of_a_run(tmp_path: Path) -> None:
     def page_with(budget: float, **allow: float) -> dict[str, str]:
         offer = offer_of(tmp_path, **PRIVATE, privacy={**PER_SAMPLE, "epsilon_budget": budget})
@@ -56,6 +58,7 @@ def test_the_page_states_the_limit_of_a_run(tmp_path: Path) -> None:
     assert page_with(1000.0)["What protects it"].startswith("Almost nothing")
 
 
+@pytest.mark.ci
 def test_the_card_counts_all_runs_and_takes_the_servers_names_as_text(tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40))
     Run(site, offer_of(tmp_path, **PRIVATE)).row(0)

@@ -38,7 +38,7 @@ def there(home: Path, **allow: Any) -> MemoryTransport:
     return MemoryTransport({name: sites.site(home, name, {"experiments": "ask", **allow}) for name in sites.NAMES})
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["ditto", "gossip"])
 def test_a_run_of_an_earlier_version_resumes(name: str, stored: Path, joined: Any, tmp_path: Path) -> None:
     transport = joined(there(stored))
@@ -49,6 +49,7 @@ def test_a_run_of_an_earlier_version_resumes(name: str, stored: Path, joined: An
     assert (model / "model.safetensors").exists()
 
 
+@pytest.mark.ci
 def test_answers_of_an_earlier_version_are_in_the_ledger(stored: Path, joined: Any) -> None:
     """Half of a run that may take all, and what is left for others."""
     transport = joined(there(stored, epsilon=1.0))
@@ -60,6 +61,7 @@ def test_answers_of_an_earlier_version_are_in_the_ledger(stored: Path, joined: A
         assert "earlier runs have spent an epsilon of 1" in site.answer(offer, {"client": client}).reply["refused"]
 
 
+@pytest.mark.ci
 def test_another_experiment_does_not_reduce_the_spent_budget(stored: Path) -> None:
     """One with more noise, under the name of a run of which only the epsilon is known."""
     site = sites.site(stored, "basel", {"epsilon": 1.0})
@@ -69,7 +71,7 @@ def test_another_experiment_does_not_reduce_the_spent_budget(stored: Path) -> No
     assert not missing(server.reply["refused"], "earlier runs", "epsilon of 1,")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_killed_server_gets_the_noise_that_it_got_before(joined: Any, tmp_path: Path) -> None:
     """The run ends as if nothing had happened: with all rounds, and the epsilon that was promised."""
     asked = experiment(privacy={"epsilon": 1.0, "unit": "sample"}, training={"steps": 2})

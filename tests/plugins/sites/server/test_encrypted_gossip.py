@@ -61,7 +61,7 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("tables", CASES.values(), ids=CASES)
 def test_peers_reach_the_models_of_the_simulation(tables: Any, joined: Any, tmp_path: Path) -> None:
     asked = experiment(**{**RING, **tables})
@@ -74,7 +74,7 @@ def test_peers_reach_the_models_of_the_simulation(tables: Any, joined: Any, tmp_
     assert not (tmp_path / "sites" / "model.safetensors").exists()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_sites_get_the_edges_of_a_directed_graph_file(joined: Any, tmp_path: Path) -> None:
     peers = len(sites.NAMES)
     (path := tmp_path / "graph.txt").write_text("".join(f"{peer} {(peer + 1) % peers}\n" for peer in range(peers)))
@@ -85,7 +85,7 @@ def test_sites_get_the_edges_of_a_directed_graph_file(joined: Any, tmp_path: Pat
     assert torch.equal(own_model(transport, sites.NAMES[0]), models(tmp_path / "simulated")[0])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_gossip_resumes_after_all_processes_have_died(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     run(asked.replace(federation={"rounds": 5}), tmp_path / "simulated")
@@ -97,6 +97,7 @@ def test_gossip_resumes_after_all_processes_have_died(joined: Any, tmp_path: Pat
         assert torch.equal(own_model(transport, name), expected)
 
 
+@pytest.mark.ci
 def test_the_server_sees_no_model(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -115,6 +116,7 @@ def test_the_server_sees_no_model(joined: Any, tmp_path: Path) -> None:
         assert not any(part in each for each in seen)
 
 
+@pytest.mark.ci
 def test_a_changed_message_is_rejected_by_its_receivers(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -135,6 +137,7 @@ def test_a_changed_message_is_rejected_by_its_receivers(joined: Any, tmp_path: P
     assert "authentication failed" in rejections[0]["reason"]
 
 
+@pytest.mark.ci
 def test_a_lost_peer_affects_only_its_neighbours(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING, privacy={"release": {"name": "local", "multiplier": 4.0}})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -153,7 +156,7 @@ def test_a_lost_peer_affects_only_its_neighbours(joined: Any, tmp_path: Path) ->
     assert charged_rounds.tolist() == [3, 3, 3]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_peers_evaluate_their_own_models(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING, data={"client_test": 0.2}, tracking={"report": True})
     joined(sites.shared_out(asked, tmp_path))
@@ -162,6 +165,7 @@ def test_peers_evaluate_their_own_models(joined: Any, tmp_path: Path) -> None:
     assert (tmp_path / "sites" / "report.html").exists()
 
 
+@pytest.mark.ci
 def test_statistics_that_peers_would_see_are_refused(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING, training={"wrappers": ["ggeur"]}, model={"name": "logistic"})
     joined(sites.shared_out(asked, tmp_path))
@@ -199,7 +203,7 @@ def test_only_its_receiver_can_decrypt_a_message(message: bytes, changed: str) -
         verify_and_decrypt(**{**given, changed: wrong[changed]})
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_server_that_substitutes_its_own_key_is_detected(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -215,7 +219,7 @@ def test_a_server_that_substitutes_its_own_key_is_detected(joined: Any, tmp_path
         played(asked, tmp_path, sites.sites_file(tmp_path))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_peer_can_use_its_model(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -250,6 +254,7 @@ def asking(folder: Path, offer: Offer | None = None, keys: Any = None, **site: A
     return sites.Asking(there, offer, keys=named)
 
 
+@pytest.mark.ci
 def test_no_request_reveals_a_model_to_the_server(tmp_path: Path) -> None:
     server = asking(tmp_path)
     for receivers in ([], [2], [1, 2], [1, 1], [0], [3]):
@@ -277,6 +282,8 @@ KEYS_NAMED: dict[str, tuple[tuple[str, ...], str]] = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("peers", [None, ["bern.pub", "chur.pub"]])
 @pytest.mark.parametrize(("keys", "reason"), KEYS_NAMED.values(), ids=KEYS_NAMED)
 def test_a_key_belongs_to_one_participant(keys: Any, reason: str, peers: Any, tmp_path: Path) -> None:
@@ -289,7 +296,7 @@ def test_a_key_belongs_to_one_participant(keys: Any, reason: str, peers: Any, tm
     assert reason in asking(tmp_path, keys=keys, **known).reply["refused"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_peer_that_was_killed_within_a_round_merges_what_it_sent(joined: Any, tmp_path: Path) -> None:
     """With noise, which cannot be drawn again."""
     asked = experiment(**RING, privacy={"epsilon": 8.0, "unit": "sample"})

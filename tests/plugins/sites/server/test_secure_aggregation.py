@@ -76,7 +76,7 @@ def masked(everyone: Sequence[Participant], begun: Mapping[int, Any]) -> torch.T
     return torch.stack([part.mask_input(numbers_of(part), mail_for(part, begun), MODEL) for part in everyone]).sum(0)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @given(st.data())
 def test_a_sum_includes_exactly_the_inputs_that_were_sent(data: st.DataObject) -> None:
     """Whoever leaves before whatever round, unless more than a third does."""
@@ -189,6 +189,7 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[case], **SECURE)
@@ -211,7 +212,7 @@ LEAVES: dict[str, tuple[dict[str, tuple[int, str]], list[int], list[int]]] = {
 """{who leaves: the round and the step}, how many updates came in each round, and which rounds were skipped."""
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", LEAVES)
 def test_a_site_may_drop_out_at_any_step_and_return(case: str, joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
@@ -235,7 +236,7 @@ def test_a_site_may_drop_out_at_any_step_and_return(case: str, joined: Joining, 
     assert [entry.round for entry in result.records if entry.skipped] == skipped
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("away", "back"), [({"chur"}, 0), ({"bern", "chur"}, 3)])
 def test_a_sum_waits_for_no_more_than_it_needs(
     away: set[str],
@@ -264,7 +265,7 @@ def test_a_sum_waits_for_no_more_than_it_needs(
     assert [entry.clients.admitted for entry in result.records] == [3, 2, 2, 2]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_every_step_is_answered_again_where_the_answer_was_lost(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
     usual = transport.answered
@@ -273,7 +274,7 @@ def test_every_step_is_answered_again_where_the_answer_was_lost(joined: Joining,
     assert found.sha256 == run(experiment(**SECURE), tmp_path / "simulated").sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_killed_server_gets_no_second_sum_over_other_sites(joined: Joining, tmp_path: Path) -> None:
     """The round in which it died is skipped, and the run goes on."""
     transport = joined(sites.shared_out(experiment(), tmp_path))
@@ -305,7 +306,7 @@ def test_a_killed_server_gets_no_second_sum_over_other_sites(joined: Joining, tm
     assert any("was aggregated over other sites before" in reason for reason in reasons)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_server_has_no_numbers_of_a_single_participant(joined: Joining, tmp_path: Path) -> None:
     """Neither on their way nor in its folder, where they would be with plain sums."""
 
@@ -342,6 +343,7 @@ def test_the_server_has_no_numbers_of_a_single_participant(joined: Joining, tmp_
     assert not any(update in each for each in secure)
 
 
+@pytest.mark.ci
 def test_a_round_is_summed_again_only_over_the_same_sites(tmp_path: Path) -> None:
     """Between two sums lies what one participant has sent, in whatever run they are."""
     write_samples(tmp_path)
@@ -383,6 +385,7 @@ def test_features_that_need_individual_updates_are_refused(case: str) -> None:
         Federation(experiment(**{**SECURE, **tables}))
 
 
+@pytest.mark.ci
 def test_a_byzantine_input_to_a_sum_is_not_rejected(tmp_path: Path) -> None:
     """An update that is far too long is left out of plain sums, and spoils a secure one."""
     attack = {"clients": 1, "attack": {"name": "sign_flip", "scale": 1e9}}

@@ -51,6 +51,7 @@ def assert_refused(export, source, out):
     assert not out.exists()
 
 
+@pytest.mark.ci
 def test_a_rare_category_needs_the_option(train, tmp_path):
     run, site = train(4)
     assert_refused(fedgen.export, run, tmp_path / "server")
@@ -64,7 +65,7 @@ def test_a_rare_category_needs_the_option(train, tmp_path):
     assert_refused(fedgen.export, run, tmp_path / "resumed")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("case", [{"rows": 5}, {"rows": 3, "validation": 2}, {"rows": 1, "has_schema": True}])
 def test_frequent_and_declared_categories_are_exported(train, case, tmp_path):
     run, site = train(**case)
@@ -72,7 +73,7 @@ def test_frequent_and_declared_categories_are_exported(train, case, tmp_path):
         assert RARE in (folder / "preparation.json").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("rows", [0, 1])
 def test_the_categories_of_an_earlier_run_are_counted_when_it_is_exported(train, rows, tmp_path, monkeypatch):
     with monkeypatch.context() as release:

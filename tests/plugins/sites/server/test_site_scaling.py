@@ -50,6 +50,7 @@ def forget_correction(folder, name):
     (folder / "environment.json").write_text(json.dumps(environment))
 
 
+@pytest.mark.ci
 def test_the_default_equals_a_written_scaling(train, tmp_path):
     result = train("default")
     assert result.metrics["accuracy"] > 0.9
@@ -58,6 +59,7 @@ def test_the_default_equals_a_written_scaling(train, tmp_path):
     assert result.sha256 == train("written", data={"standardise": True}).sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
 def test_a_run_with_the_default_resumes(train, tables):
     resumed = fedgen.resume(train("short", **tables).folder, rounds=5)
@@ -65,12 +67,14 @@ def test_a_run_with_the_default_resumes(train, tables):
     assert resumed.metrics["r_squared" if tables else "accuracy"] > 0.9
 
 
+@pytest.mark.ci
 def test_secure_sums_have_no_default_scaling(train):
     folder = train("secure", privacy={"sums": "secure"}).folder
     preparation = json.loads((folder / "preparation.json").read_text())
     assert (preparation["scaling"], preparation.get("model_scaling")) == (None, None)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
 def test_a_run_of_0_10_resumes_with_the_scaling_that_its_settings_omit(train, tables, monkeypatch):
     with monkeypatch.context() as release:
@@ -79,6 +83,7 @@ def test_a_run_of_0_10_resumes_with_the_scaling_that_its_settings_omit(train, ta
     assert fedgen.resume(folder, rounds=5).sha256 == train("long", federation={"rounds": 5}, **tables).sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{}, REGRESSION], ids=["classes", "numbers"])
 def test_only_an_earlier_regression_has_the_fault_of_unscaled_targets(train, tables):
     folder = train("earlier", **tables).folder
@@ -87,11 +92,13 @@ def test_only_an_earlier_regression_has_the_fault_of_unscaled_targets(train, tab
     assert len(faults_of(folder)) == bool(tables)
 
 
+@pytest.mark.ci
 def test_validation_samples_get_the_scaling_of_the_test_samples(train):
     folder = train("validated", validation=True).folder
     assert fedgen.resume(folder, rounds=4).metrics["validation_accuracy"] > 0.9
 
 
+@pytest.mark.ci
 def test_an_earlier_run_keeps_its_validation_samples(train, monkeypatch):
     with monkeypatch.context() as release:
         release.setattr(agreement, "_scaled_like", lambda dataset, other: dataset)
@@ -128,6 +135,7 @@ def test_validation_samples_do_not_decide_on_their_scaling(tmp_path, setting, te
     assert agreement.own_samples(resolved, file, agreement.offer_of(asked, first)).sha256 == first.sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_test_scaled", [False, True])
 def test_an_earlier_run_resumes_if_only_one_of_its_files_was_scaled(train, monkeypatch, is_test_scaled):
     load = agreement._load_server_samples
@@ -144,6 +152,7 @@ def test_an_earlier_run_resumes_if_only_one_of_its_files_was_scaled(train, monke
     assert fedgen.resume(folder, rounds=4).rounds == 4
 
 
+@pytest.mark.ci
 def test_a_stored_run_from_start_weights_keeps_the_validation_samples_that_they_scaled(train, tmp_path):
     model = {"weights": str(train("first", data={"standardise": True}).folder), "weights_reading": 0}
     file = write_tables(tmp_path, {"test": 30, "validation": 3})
@@ -155,6 +164,7 @@ def test_a_stored_run_from_start_weights_keeps_the_validation_samples_that_they_
     assert agreement.own_samples(asked, file, stored_sha256=stored).sha256 == stored
 
 
+@pytest.mark.ci
 def test_a_site_that_tells_its_label_counts_takes_part_in_a_regression(train):
     assert train("telling", allow={"tell": ["label_counts"]}, **REGRESSION).metrics["r_squared"] > 0.9
 

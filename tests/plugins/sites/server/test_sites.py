@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import sites
 import torch
-from cases import quick
+from cases import in_ci
 from messages import missing
 from site_runs import (
     CASES,
@@ -46,8 +46,8 @@ from fedgen.wire import encode, unbundle
 pytestmark = pytest.mark.usefixtures("brief_features")
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("case", quick(CASES, *(CASES.keys() - {"servergen"})))
+@pytest.mark.release
+@pytest.mark.parametrize("case", in_ci(CASES, *(CASES.keys() - {"servergen"})))
 def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[case])
     # Under a robust rule, sites report the median loss. A simulation does so for the metric of early stopping.
@@ -60,7 +60,7 @@ def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp
     assert own.items() <= found.metrics.items()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("rule", ["fltrust", "learned_weights"])
 def test_a_server_may_learn_from_samples_of_its_own(rule: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(aggregation={"rule": {"name": rule, "root_samples": 32}})
@@ -71,7 +71,7 @@ def test_a_server_may_learn_from_samples_of_its_own(rule: str, joined: Joining, 
     assert found.metrics.keys() >= {"accuracy", "validation_accuracy"}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_samples_for_validation_are_the_servers_own(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(data={"validation": 0.2}, federation={"rounds": 1, "stop": {"on": "validation_loss"}})
     joined(sites.shared_out(experiment(), tmp_path))
@@ -82,7 +82,7 @@ def test_samples_for_validation_are_the_servers_own(joined: Joining, tmp_path: P
     assert not missing(events(tmp_path / "sites", "note")[-1]["reason"], "for validation", "--sites")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_answer_that_comes_twice_counts_once(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     expected = run(asked, tmp_path / "simulated")
@@ -97,6 +97,7 @@ def test_an_answer_that_comes_twice_counts_once(joined: Joining, tmp_path: Path)
     assert played(asked, tmp_path, sites.sites_file(tmp_path)).sha256 == expected.sha256
 
 
+@pytest.mark.ci
 def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
     response = {"format": 0, "fedgen": "0.0.1", "torch": torch.__version__, "samples": 9, "tested": 0}
@@ -105,7 +106,7 @@ def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_pa
         played(experiment(), tmp_path, sites.sites_file(tmp_path))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_rule_combines_shared_directions_as_in_the_simulation(joined: Joining, tmp_path: Path) -> None:
     training = {"method": {"name": "spsa", "shared": True, "samples": 4, "measure_lr": False}, "steps": None}
     asked = experiment(training=training, **CASES["median"])
@@ -113,7 +114,7 @@ def test_a_rule_combines_shared_directions_as_in_the_simulation(joined: Joining,
     assert played(asked, tmp_path, sites.sites_file(tmp_path)).sha256 == run(asked, tmp_path / "simulated").sha256
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_spsa_keeps_the_formula_at_sites_and_says_so(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": "spsa", "steps": None})
     joined(sites.shared_out(asked, tmp_path))
@@ -122,7 +123,7 @@ def test_spsa_keeps_the_formula_at_sites_and_says_so(joined: Joining, tmp_path: 
     assert "does not measure its learning rate" in (found.folder / "events.jsonl").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_spsa_sends_no_model(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": "spsa", "steps": None}, federation={"rounds": 6})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -138,7 +139,7 @@ def test_spsa_sends_no_model(joined: Joining, tmp_path: Path) -> None:
     assert max(sizes[-9:]) < 500
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["scaffold", "ditto", "spsa"])
 def test_a_run_resumes_after_server_and_sites_have_died(name: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[name])
@@ -162,7 +163,7 @@ def without_chur_until_round_2(transport: MemoryTransport) -> MemoryTransport:
     return transport
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["scaffold", "ditto"])
 def test_a_site_may_join_after_the_run_has_begun(name: str, joined: Joining, tmp_path: Path) -> None:
     """It is named from the start, so that nobody has to accept the experiment again."""
@@ -176,14 +177,14 @@ def test_a_site_may_join_after_the_run_has_begun(name: str, joined: Joining, tmp
         run(again, tmp_path / "again")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_late_site_is_evaluated_with_the_others(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(data={"client_test": 0.2}, federation={"rounds": 4})
     without_chur_until_round_2(joined(sites.shared_out(asked, tmp_path)))
     assert played(asked, tmp_path, sites.sites_file(tmp_path, later=["chur"])).metrics["client_loss_judged"] == 3
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_late_site_gets_the_model_when_it_connects(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
     usual = transport.answered
@@ -203,7 +204,7 @@ def test_a_late_site_gets_the_model_when_it_connects(joined: Joining, tmp_path: 
     assert result.rounds == 3
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("partition", ["iid", "dirichlet"])
 def test_a_late_site_replays_the_log_of_directional_derivatives(
     partition: str, joined: Joining, tmp_path: Path
@@ -221,6 +222,7 @@ def test_a_late_site_replays_the_log_of_directional_derivatives(
         assert found.sha256 == simulated.sha256
 
 
+@pytest.mark.ci
 def test_client_state_never_leaves_its_site(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES["ditto"])
     joined(sites.shared_out(asked, tmp_path))
@@ -263,7 +265,7 @@ LOST: dict[str, tuple[Callable[[Request], Answer | str], str, str]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("answers", "event", "reason"), LOST.values(), ids=LOST)
 def test_a_lost_participant_costs_its_update_and_no_round(
     answers: Any, event: str, reason: str, joined: Joining, tmp_path: Path
@@ -277,6 +279,7 @@ def test_a_lost_participant_costs_its_update_and_no_round(
     assert reason in logged[0]["reason"]
 
 
+@pytest.mark.ci
 def test_an_answer_of_another_round_or_client_is_rejected(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -298,7 +301,7 @@ def test_an_answer_of_another_round_or_client_is_rejected(joined: Joining, tmp_p
     }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_silent_site_is_not_waited_for_until_it_answers_again(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(federation={"rounds": 4})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -313,7 +316,7 @@ def test_a_silent_site_is_not_waited_for_until_it_answers_again(joined: Joining,
     assert [sorted(waited) for waited in transport.waited[-4:-1]] == [[*sites.NAMES], ["basel", "chur"], [*sites.NAMES]]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_round_with_too_few_updates_is_skipped(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -326,7 +329,7 @@ def test_a_round_with_too_few_updates_is_skipped(joined: Joining, tmp_path: Path
     )
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_run_without_sites_fails_and_resumes_later(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     expected = run(asked, tmp_path / "simulated")
@@ -339,6 +342,7 @@ def test_a_run_without_sites_fails_and_resumes_later(joined: Joining, tmp_path: 
     assert resume(tmp_path / "sites").sha256 == expected.sha256
 
 
+@pytest.mark.ci
 def test_a_site_cannot_set_the_servers_metrics(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -354,6 +358,7 @@ def test_a_site_cannot_set_the_servers_metrics(joined: Joining, tmp_path: Path) 
     assert played(asked, tmp_path, sites.sites_file(tmp_path)).metrics["accuracy"] < 1
 
 
+@pytest.mark.release
 def test_every_site_evaluates_the_model_on_its_own_samples(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(data={"client_test": 0.2}, tracking={"report": True})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -364,6 +369,7 @@ def test_every_site_evaluates_the_model_on_its_own_samples(joined: Joining, tmp_
     assert transport.sites["basel"].log.path.read_text().count('"judged"') == 3
 
 
+@pytest.mark.release
 def test_a_row_of_another_length_is_rejected(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     response = {"token": None, "metrics": {}, "noisy_steps": 0}
@@ -373,7 +379,7 @@ def test_a_row_of_another_length_is_rejected(joined: Joining, tmp_path: Path) ->
     assert "message has no tensor" in events(tmp_path / "sites", "rejected")[0]["reason"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_runs_on_sites_one_run_at_a_time(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(federation={"rounds": 2})
     joined(sites.shared_out(asked, tmp_path))
@@ -388,6 +394,7 @@ def test_a_study_runs_on_sites_one_run_at_a_time(joined: Joining, tmp_path: Path
         assert Result.open(job.folder).sha256 == expected.sha256
 
 
+@pytest.mark.release
 def test_the_report_shows_what_sites_have_reported(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(tracking={"report": True})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -401,7 +408,7 @@ def test_the_report_shows_what_sites_have_reported(joined: Joining, tmp_path: Pa
     assert "bern" in page
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("training", [{}, {"method": "spsa", "steps": None}], ids=["sgd", "spsa"])
 def test_every_site_gets_the_final_model(training: dict[str, Any], joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training=training, data={"client_test": 0.2}, federation={"rounds": 2})
@@ -419,6 +426,7 @@ def test_every_site_gets_the_final_model(training: dict[str, Any], joined: Joini
         assert "on this site's held-out samples" in site.states.common_model().metrics_text
 
 
+@pytest.mark.ci
 def test_a_server_may_keep_the_model(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(federation={"rounds": 1})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -427,7 +435,7 @@ def test_a_server_may_keep_the_model(joined: Joining, tmp_path: Path) -> None:
         export_own_model(transport.sites["bern"], tmp_path / "model")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["ditto", "fedrep"])
 def test_a_participant_can_use_its_personal_model(method: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": method}, data={"client_test": 0.2}, federation={"rounds": 1})
@@ -439,7 +447,7 @@ def test_a_participant_can_use_its_personal_model(method: str, joined: Joining, 
     assert predict(folder, samples).probabilities.shape == (5, 10)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("noisy", [True, False])
 def test_the_card_of_a_personal_model_has_the_guarantee_of_its_site(
     noisy: bool, joined: Joining, tmp_path: Path
@@ -458,7 +466,7 @@ def test_the_card_of_a_personal_model_has_the_guarantee_of_its_site(
         assert promised == "none"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_model_that_stays_with_its_participant_is_not_mistaken_for_the_common_one(
     joined: Joining, tmp_path: Path
 ) -> None:
@@ -473,8 +481,7 @@ def test_a_model_that_stays_with_its_participant_is_not_mistaken_for_the_common_
         predict(tmp_path / "gossip", np.zeros((1, 8, 8), np.float32))
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 def test_the_server_can_use_a_generator(method: str, joined: Joining, tmp_path: Path) -> None:
     model = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4}
@@ -490,7 +497,7 @@ def test_the_server_can_use_a_generator(method: str, joined: Joining, tmp_path: 
         audit(tmp_path / "sites")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_log_of_participants_can_be_replayed(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES["spsa"])
     joined(sites.shared_out(asked, tmp_path))
@@ -499,12 +506,14 @@ def test_the_log_of_participants_can_be_replayed(joined: Joining, tmp_path: Path
     assert (again.sha256, again.confirmed) == (found.sha256, True)
 
 
+@pytest.mark.ci
 def test_awaited_sites_are_listed_by_reason(joined: Joining, tmp_path: Path) -> None:
     joined(sites.shared_out(experiment(), tmp_path)).away = {"chur", "basel"}
     with pytest.raises(FedgenError, match=r"\(basel, chur: not connected\)"):
         played(experiment(), tmp_path, sites.sites_file(tmp_path, join_timeout_s=0.001))
 
 
+@pytest.mark.ci
 def test_all_refusing_sites_are_named_at_once(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
     transport.sites["basel"] = sites.site(tmp_path, "basel", {"most_rounds": 1})
@@ -533,6 +542,7 @@ def test_simulation_only_settings_are_refused_with_advice_to_remove_them(key: st
     assert message.endswith(f"{key} out with --sites")
 
 
+@pytest.mark.ci
 def test_a_simulated_run_with_faults_resumes_without_sites(tmp_path: Path) -> None:
     run(experiment(faults={"churn": 0.1}, training={"method": "spsa", "steps": None}), tmp_path / "simulated")
     with pytest.raises(SettingError, match="has simulated clients; leave --sites out"):
@@ -543,6 +553,7 @@ def plan(asked):
     return CrossSilo().plan(asked, Federation)
 
 
+@pytest.mark.ci
 def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> None:
     given = {"workers": 2, "block_timeout_s": 5.0, "sites": str(sites.sites_file(tmp_path))}
     asked, made = plan(experiment(runtime={"backend": "auto", **given}))
@@ -553,6 +564,7 @@ def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> Non
     assert "runtime.backend" not in output
 
 
+@pytest.mark.ci
 def test_a_note_says_that_ray_is_not_used(tmp_path: Path) -> None:
     """As --chaos asks for it, too."""
     asked, made = plan(experiment(runtime={"backend": "ray", "sites": str(sites.sites_file(tmp_path))}))
@@ -568,6 +580,7 @@ def wards(folder: Path, **test: str) -> Path:
     return sites.write(path, path.read_text().replace('test = "digits"', f"test = {{ {table} }}"))
 
 
+@pytest.mark.ci
 def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_path: Path) -> None:
     file, titles = wards(tmp_path), []
     rows = (tmp_path / "test.csv").read_text()
@@ -581,11 +594,13 @@ def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_pa
     assert titles == [f"test: 3 sites with 180 training samples: {sizes}", "60 test samples at the server"]
 
 
+@pytest.mark.ci
 def test_a_check_shows_no_sizes_for_the_sites_that_it_has_not_asked(tmp_path: Path) -> None:
     asked, build = plan(experiment(runtime={"sites": str(wards(tmp_path))}))
     assert summarise_data(build(asked))[0] == f"test: 3 sites: {', '.join(sites.NAMES)}"
 
 
+@pytest.mark.ci
 def test_a_simulation_on_the_sites_tables_equals_their_run(joined: Joining, tmp_path: Path) -> None:
     """The names are not in alphabetical order, and the 8 is no code for a missing value."""
     names = ["site_2", "site_10", "site_1"]
@@ -604,6 +619,7 @@ def test_a_simulation_on_the_sites_tables_equals_their_run(joined: Joining, tmp_
     assert played(asked, tmp_path, file).sha256 == run(asked, tmp_path / "simulated").sha256
 
 
+@pytest.mark.ci
 def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: Path) -> None:
     private = experiment(training={"method": {"name": "marginals", "noise": "each"}, "steps": None})
     place = r'test = \{ name = "table", path = "\.\.\.", schema = "\.\.\." \} in the file of --sites'
@@ -622,7 +638,7 @@ def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: 
         assert "data.dataset" not in str(caught.value)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_resumed_run_says_which_sites_it_waits_for(
     joined: Joining, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -652,12 +668,14 @@ def test_a_resumed_run_says_which_sites_it_waits_for(
     assert statuses[-1] == ""
 
 
+@pytest.mark.ci
 def test_a_check_does_not_refuse_batch_norm_while_sample_counts_are_unknown(tmp_path: Path) -> None:
     normed = experiment(model={"norm": "batch"}, runtime={"sites": str(sites.sites_file(tmp_path))})
     asked, made = plan(normed)
     assert made(asked).learner.model.smallest_batch == 2
 
 
+@pytest.mark.ci
 def test_a_site_with_a_single_sample_gets_a_remedy(joined: Joining, tmp_path: Path) -> None:
     joined(sites.shared_out(experiment(), tmp_path))
     held = np.load(tmp_path / "bern.npz")
@@ -666,6 +684,7 @@ def test_a_site_with_a_single_sample_gets_a_remedy(joined: Joining, tmp_path: Pa
         played(experiment(model={"norm": "batch"}), tmp_path, sites.sites_file(tmp_path))
 
 
+@pytest.mark.release
 def test_a_missing_best_round_says_where_to_name_validation_samples(joined: Joining, tmp_path: Path) -> None:
     joined(sites.shared_out(experiment(), tmp_path))
     found = played(experiment(federation={"rounds": 1}), tmp_path, sites.sites_file(tmp_path))
@@ -692,6 +711,7 @@ def begun(asked: Experiment) -> Federation:
     return check_federation(asked, make=made)
 
 
+@pytest.mark.ci
 def test_no_site_is_asked_before_the_server_has_passed_its_checks(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
     with pytest.raises(SettingError, match="'torus' needs a number of peers"):
@@ -699,6 +719,7 @@ def test_no_site_is_asked_before_the_server_has_passed_its_checks(joined: Joinin
     assert transport.asked == 0
 
 
+@pytest.mark.release
 def test_the_server_reads_its_own_samples_once(
     joined: Joining, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

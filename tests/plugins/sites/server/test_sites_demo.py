@@ -32,9 +32,8 @@ def test_the_demo_overwrites_nothing(tmp_path: Path) -> None:
         demo.run_demo(tmp_path, TEMPLATES / PATIENTS)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.slow
-@pytest.mark.participants
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_the_demo_runs_to_its_end(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     demo.run_demo(tmp_path / "study", TEMPLATES / PATIENTS)
     output = capfd.readouterr().out

@@ -48,9 +48,8 @@ def in_memory(process: int, sought: Sequence[bytes]) -> set[bytes]:
     return found
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.participants
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 @pytest.mark.parametrize("count", [3, 20])
 def test_sums_are_correct_whichever_process_dies(count: int, studies: list[Study], tmp_path: Path) -> None:
     names = [f"site{number}" for number in range(count)]

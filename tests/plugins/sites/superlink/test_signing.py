@@ -39,7 +39,7 @@ def test_a_missing_key_is_named(tmp_path):
         Signer.read(tmp_path / "server.key", tmp_path / "server.crt")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:GitWildMatchPattern:DeprecationWarning")  # in Flower
 def test_a_local_user_without_the_key_gets_no_answer(studies, tmp_path):
     study = Study(tmp_path, experiment(data={"clients": 1}), ["basel"])

@@ -3,11 +3,9 @@
 from pathlib import Path
 
 import pytest
-from heads import wait_for_port
 from site_runs import CASES
 from site_runs import experiment as simulated
 from sites import NAMES
-from sockets import listening
 from superlink_runs import (
     experiment,
     studies,  # noqa: F401
@@ -21,29 +19,8 @@ DEGRADED = 3
 """Exit code of a run that has played all rounds, some without everybody."""
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_three_sites_reach_the_model_of_the_simulation(studies: list[Study], tmp_path: Path) -> None:
-    asked = experiment()
-    study = Study(tmp_path, asked, NAMES)
-    studies.append(study)
-    study.link()
-    for name in NAMES:
-        study.join(name)
-    wait_for_port(study.port)
-    wait(lambda: study.fedgen("sites", "status", "--sites", str(study.sites)).count("connected since") == len(NAMES))
-    study.run("played")
-    expected = run(asked, tmp_path / "simulated")
-    wait(lambda: study.rounds("played") > 0, "no round was played")
-    opened = {name: listening([process.pid]) for name, process in study.processes.items()}
-    assert opened == {"link": {("127.0.0.1", study.port)}, **{name: set() for name in (*NAMES, "played")}}
-    assert study.ended("played") == 0, study.said("played")
-    assert study.result("played")["sha256"] == expected.sha256
-
-
-@pytest.mark.slow
-@pytest.mark.participants
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_every_method_has_the_hash_of_its_simulation(studies: list[Study], tmp_path: Path) -> None:
     """In a simulation, with participants in memory (tests/plugins/sites/server/test_sites.py) and on a SuperLink."""
     study = Study(tmp_path, simulated(), NAMES)
@@ -61,9 +38,8 @@ def test_every_method_has_the_hash_of_its_simulation(studies: list[Study], tmp_p
         assert study.result(out)["sha256"] == expected.sha256, method
 
 
-@pytest.mark.slow
-@pytest.mark.participants
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_nothing_is_lost_when_superlink_server_and_participants_are_killed(
     studies: list[Study], tmp_path: Path
 ) -> None:
@@ -89,9 +65,8 @@ def test_nothing_is_lost_when_superlink_server_and_participants_are_killed(
     assert study.result("played")["sha256"] == expected.sha256
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.participants
+@pytest.mark.release
+@pytest.mark.needs("superlink")
 def test_200_rounds_complete_though_a_site_dies_every_10(studies: list[Study], tmp_path: Path) -> None:
     names = tuple(f"site{number}" for number in range(8))
     asked = experiment(data={"clients": 8}, federation={"rounds": 200, "min_clients": 4})

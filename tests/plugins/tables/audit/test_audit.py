@@ -52,6 +52,7 @@ def exact(tmp_path_factory: pytest.TempPathFactory) -> Result:
     return fedgen.run(experiment(), tmp_path_factory.mktemp("audit") / "exact")
 
 
+@pytest.mark.release
 def test_exact_sums_of_a_small_table_leak_and_the_page_says_so(exact: Result, tmp_path: Path) -> None:
     found = fedgen.audit(exact.folder, out=tmp_path / "audit")
     leaks = {(leak.attack, leak.seen) for leak in found.leaks}
@@ -68,7 +69,7 @@ def test_exact_sums_of_a_small_table_leak_and_the_page_says_so(exact: Result, tm
     assert "What this does not prove" in page
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("noise", ["sum", "each"])
 def test_noisy_rows_reveal_nobody_and_the_guarantee_is_tested(noise: str, run_in: Callable[..., Result]) -> None:
     result = run_in(experiment(epsilon=1.0, noise=noise))
@@ -80,6 +81,7 @@ def test_noisy_rows_reveal_nobody_and_the_guarantee_is_tested(noise: str, run_in
     assert found.page == result.folder / "audit.html"
 
 
+@pytest.mark.release
 def test_the_command_attacks_the_columns_that_are_named(
     exact: Result, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -90,7 +92,7 @@ def test_the_command_attacks_the_columns_that_are_named(
     assert secrets == {"diabetes", "age", "ward"}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_texts_of_the_data_stay_texts_on_the_page(run_in: Callable[..., Result], tmp_path: Path) -> None:
     path = tmp_path / "own.csv"
     path.write_text(PATIENTS.read_text().replace("yes", "<b>yes</b>"))
@@ -99,11 +101,13 @@ def test_texts_of_the_data_stay_texts_on_the_page(run_in: Callable[..., Result],
     assert "<b>" not in page
 
 
+@pytest.mark.ci
 def test_unknown_columns_are_refused_with_the_nearest(exact: Result) -> None:
     with pytest.raises(SettingError, match="no such column; did you mean 'smoker'"):
         fedgen.audit(exact.folder, ["smokre"])
 
 
+@pytest.mark.ci
 def test_a_path_that_is_not_a_run_or_a_folder_is_refused(exact: Result, tmp_path: Path) -> None:
     exported = fedgen.export(exact.folder, tmp_path / "generator")
     with pytest.raises(SettingError, match="name its run folder"):
@@ -112,7 +116,7 @@ def test_a_path_that_is_not_a_run_or_a_folder_is_refused(exact: Result, tmp_path
         fedgen.audit(exact.folder, out=exported / "card.json")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_run_that_held_nothing_out_is_refused(run_in: Callable[..., Result], tmp_path: Path) -> None:
     path = tmp_path / "few.csv"
     path.write_text("".join(PATIENTS.read_text().splitlines(keepends=True)[:100]))
@@ -120,7 +124,7 @@ def test_a_run_that_held_nothing_out_is_refused(run_in: Callable[..., Result], t
         fedgen.audit(run_in(experiment(path)).folder)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_rows_that_copy_members_leak_and_rows_of_others_do_not() -> None:
     federation = Federation(experiment())
     groups = Groups.of(federation)
@@ -132,7 +136,7 @@ def test_rows_that_copy_members_leak_and_rows_of_others_do_not() -> None:
         assert release.membership().leak == leak
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_network_is_attacked_only_through_its_samples(run_in: Callable[..., Result]) -> None:
     model = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8}
     training = {"method": "servergen", "optimizer": {"name": "adam", "lr": 1e-3}, "steps": 1, "batch_size": 16}
@@ -168,7 +172,7 @@ RELEASES: dict[str, tuple[str, dict[str, Any]]] = {
 """{what is released: (the module that adds the noise, settings)}"""
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("what", RELEASES)
 def test_noise_on_models_is_measured_and_a_run_without_it_fails(
     what: str,
@@ -193,7 +197,7 @@ def test_noise_on_models_is_measured_and_a_run_without_it_fails(
     assert "Share nothing" in found.page.read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_secure_sum_has_the_noise_of_all_who_are_in_it(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -208,6 +212,7 @@ def test_a_secure_sum_has_the_noise_of_all_who_are_in_it(
     assert noise.charged > 1.05 * plain.noise[0].charged  # as two thirds of them are enough for the epsilon
 
 
+@pytest.mark.ci
 def test_other_class_shares_in_the_test_set_are_no_leak(run_in: Callable[..., Result], tmp_path: Path) -> None:
     random = np.random.default_rng(0)
     y_train, y_test = random.choice(3, 1500, p=[0.8, 0.15, 0.05]), random.choice(3, 1500)
@@ -243,7 +248,7 @@ def test_non_members_get_the_class_shares_of_members(members: list[int], others:
     assert y[mask].bincount(minlength=3).tolist() == kept
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_model_that_has_memorised_its_samples_leaks_membership(run_in: Callable[..., Result]) -> None:
     labels = {"name": "mlp", "hidden": [256]}
     training = {"epochs": 30, "batch_size": 8, "optimizer": {"name": "adam", "lr": 3e-3}}
@@ -268,7 +273,7 @@ def test_a_model_that_has_memorised_its_samples_leaks_membership(run_in: Callabl
         fedgen.audit(learned.folder, ["age"])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_page_says_first_what_is_released_and_what_follows(run_in: Callable[..., Result]) -> None:
     found = fedgen.audit(run_in(experiment(epsilon=10.0)).folder)
     page = found.page.read_text()

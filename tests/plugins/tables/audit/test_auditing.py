@@ -180,7 +180,7 @@ def method() -> Marginals:
     return found
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("noise", ["sum", "each"])
 def test_a_planted_record_shows_less_than_epsilon_and_half_the_noise(noise: str, method: Marginals) -> None:
     honest, halved = [], []
@@ -193,6 +193,7 @@ def test_a_planted_record_shows_less_than_epsilon_and_half_the_noise(noise: str,
     assert all(each.broken for each in halved)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("noise", ["sum", "each"])
 def test_a_guarantee_that_no_canary_can_test_is_checked_by_measuring_noise(noise: str, method: Marginals) -> None:
     """As many releases as there are show an epsilon of 9 at most, and 10 is the default."""
@@ -204,6 +205,7 @@ def test_a_guarantee_that_no_canary_can_test_is_checked_by_measuring_noise(noise
         assert found.broken == broken
 
 
+@pytest.mark.ci
 @given(st.floats(0.05, 20), st.floats(0.1, 10), st.integers(0, 1000))
 @settings(max_examples=30, deadline=None)
 def test_noise_is_measured_whatever_its_size(deviation: float, change: float, seed: int) -> None:

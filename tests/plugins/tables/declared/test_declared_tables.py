@@ -98,6 +98,7 @@ def test_a_column_means_the_same_at_every_participant(tmp_path: Path) -> None:
         assert scaled[0].deviation.tolist() == scaled[1].deviation.tolist()
 
 
+@pytest.mark.ci
 def test_missing_values_become_what_the_schema_says(tmp_path: Path) -> None:
     lines = changed(3, age="", job="?", level="")
     data = opened(tmp_path, lines, test="table.csv")
@@ -286,6 +287,7 @@ def test_ambiguous_dates_need_a_format(tmp_path: Path) -> None:
     assert "2020-09-04" in table_of(data)["since"]
 
 
+@pytest.mark.ci
 def test_a_run_records_what_was_declared(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", [HEAD, *LINES])
     schema = write(tmp_path, "people.schema.toml", SCHEMA)
@@ -342,6 +344,7 @@ def test_the_decimal_mark_of_a_schema_applies_to_ambiguous_files(tmp_path: Path)
     assert load(tmp_path, "table", path="shown.csv", schema="comma.toml").x[:, 0].max() < 9
 
 
+@pytest.mark.ci
 def test_the_date_format_is_inferred_from_all_cells(tmp_path: Path) -> None:
     # Only the last cell of each column shows that the month comes first, so a sample would nearly always miss it.
     times = [f"04/{1 + row % 12:02}/2024 {row // 720:02}:{row // 12 % 60:02}" for row in range(6000)]

@@ -55,6 +55,7 @@ def people(rows: int = 600) -> list[str]:
     return lines
 
 
+@pytest.mark.ci
 def test_a_draft_has_the_expected_declarations(tmp_path: Path) -> None:
     assert tomllib.loads(str(draft_schema(write(tmp_path, "people.csv", people())))) == {
         "label": "sick",
@@ -96,6 +97,7 @@ def test_a_wide_table_is_not_searched_for_relations(tmp_path: Path, monkeypatch:
     assert "not searched among more than 3 columns" in draft
 
 
+@pytest.mark.release
 def test_a_sample_of_cells_gives_the_same_draft_as_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of columns with many different cells; prices with groups of digits are plain only where another column tells."""
     head, *rows = people()
@@ -131,6 +133,7 @@ def test_unique_numbers_get_a_remark(tmp_path: Path) -> None:
     assert 'set type = "identifier"' in text
 
 
+@pytest.mark.release
 def test_a_rule_that_few_rows_break_is_a_comment(tmp_path: Path) -> None:
     lines = people(2000)
     place = next(place for place, line in enumerate(lines) if "Husband" in line)
@@ -140,6 +143,7 @@ def test_a_rule_that_few_rows_break_is_a_comment(tmp_path: Path) -> None:
     assert f"""\n  # 'when kin = "Husband" then sex = "Male"',  # 1 of {husbands} rows break it\n""" in text
 
 
+@pytest.mark.ci
 def test_the_command_prints_a_draft_or_writes_a_new_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,7 +190,7 @@ VALUES = {
 NAMES = st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Z", "Cf"]), min_size=2, max_size=8)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=25, deadline=None)
 @given(st.data())
 def test_every_draft_reads_its_own_table(tmp_path: Path, data: st.DataObject) -> None:

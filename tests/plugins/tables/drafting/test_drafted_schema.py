@@ -102,6 +102,7 @@ def test_diagnosis_codes_are_categories(name: str, tmp_path: Path) -> None:
     assert load(tmp_path, "table").x.shape[1] == 4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["phone", "Telefon", "account", "phone number", "zip"])
 def test_phone_numbers_and_many_postcodes_are_not_amounts(name: str, tmp_path: Path) -> None:
     rows = [f"{20 + row * 7 % 41},{41_000 + row % 1100 * 13},{'ab'[row % 2]}" for row in range(2400)]
@@ -131,6 +132,7 @@ def test_many_future_births_give_one_note(tmp_path: Path) -> None:
     assert not missing(remark, "'born' has 2930-03-01", "20 rows", "future")
 
 
+@pytest.mark.ci
 def test_births_after_all_other_days_are_named(tmp_path: Path) -> None:
     """Of somebody who came in 2015, 24 is 1924."""
     born = [f"13.03.{20 + row}" for row in range(ROWS)]

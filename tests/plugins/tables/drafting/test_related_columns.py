@@ -70,6 +70,7 @@ def experiment(path: Path, epsilon: Any = "none", **keys: Any) -> Experiment:
     )
 
 
+@pytest.mark.ci
 def test_a_draft_has_what_holds_in_all_rows(tmp_path: Path) -> None:
     found = tomllib.loads(str(draft_schema(save(tmp_path / "stays.csv", stays()), "ill")))
     columns = found["columns"]
@@ -86,6 +87,7 @@ def test_a_draft_has_what_holds_in_all_rows(tmp_path: Path) -> None:
     assert found["rules"] == ["admitted <= discharged", "moved = discharged"]
 
 
+@pytest.mark.ci
 def test_few_frequent_numbers_get_a_step(tmp_path: Path) -> None:
     """No row has a dose between them, and none is alone with the largest one."""
     random = np.random.default_rng(0)
@@ -102,7 +104,7 @@ def test_few_frequent_numbers_get_a_step(tmp_path: Path) -> None:
     assert "step" not in columns["age"]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_age_before_or_after_the_birthday_is_near_the_year_of_birth(
     tmp_path: Path, run_in: Callable[..., Result]
 ) -> None:
@@ -136,7 +138,7 @@ def rows_of(result: Result, count: int = 1000) -> Cells:
     return dict(exported.table(exported.sample(count)))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_generated_rows_keep_the_relation_without_a_schema(tmp_path: Path, run_in: Callable[..., Result]) -> None:
     table = rows_of(run_in(experiment(save(tmp_path / "stays.csv", stays()), missing="mark")))
     kept(table)
@@ -146,7 +148,7 @@ def test_generated_rows_keep_the_relation_without_a_schema(tmp_path: Path, run_i
     assert 35 < np.mean(asleep) < 55
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_generated_rows_keep_the_relation_with_noise_and_the_drafted_schema(
     tmp_path: Path, run_in: Callable[..., Result]
 ) -> None:
@@ -158,7 +160,7 @@ def test_generated_rows_keep_the_relation_with_noise_and_the_drafted_schema(
     assert 1 < np.median(days(table["discharged"]) - days(table["admitted"])) < 8
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("epsilon", ["none", 3.0])
 def test_times_keep_their_quarters_of_an_hour(epsilon: Any, tmp_path: Path, run_in: Callable[..., Result]) -> None:
     draw = np.random.default_rng(0)
@@ -241,6 +243,7 @@ def test_errors_in_formulas_are_named(change: tuple[str, str], said: str, tmp_pa
         load(tmp_path, "table", path="rows.csv", schema="own.toml", label="ill")
 
 
+@pytest.mark.ci
 def test_a_model_trains_on_related_columns_and_predicts(tmp_path: Path, run_in: Callable[..., Result]) -> None:
     path = save(tmp_path / "rows.csv", ROWS)
     (tmp_path / "own.toml").write_text(SCHEMA, "utf-8")

@@ -85,6 +85,7 @@ def test_the_summary_names_rows_columns_and_dates(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.ci
 def test_the_run_folder_keeps_the_columns(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], tmp_path: Path
 ) -> None:
@@ -126,6 +127,7 @@ def test_numbers_keep_their_digits_until_they_are_scaled(tmp_path: Path) -> None
         np.testing.assert_allclose(data.scaling.restored(data.x), raw.x, atol=1)
 
 
+@pytest.mark.ci
 def test_lost_digits_are_reported(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     write(
         tmp_path,

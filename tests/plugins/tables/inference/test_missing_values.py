@@ -115,6 +115,7 @@ def test_a_column_without_any_training_value_is_an_error(tmp_path: Path) -> None
 CELLS = st.none() | st.floats(-1e6, 1e6, width=32, allow_subnormal=False)
 
 
+@pytest.mark.release
 @given(st.lists(st.tuples(CELLS, st.booleans()), min_size=1), st.booleans())
 @settings(max_examples=100)
 def test_imputation_matches_numpy(rows: list[tuple[float | None, bool]], mean: bool) -> None:
@@ -133,6 +134,7 @@ def test_imputation_matches_numpy(rows: list[tuple[float | None, bool]], mean: b
     assert imputed_column.filling.cells == sum(value is None for value, _ in rows)
 
 
+@pytest.mark.ci
 def test_an_exported_model_imputes_alike(tiny: Callable[..., Any], tmp_path: Path) -> None:
     write(tmp_path, "table.csv", [HEAD, *(ROWS * 5)])
     dataset = {"name": "table", "path": str(tmp_path / "table.csv"), "missing": "mark", "test": "part"}
@@ -160,6 +162,7 @@ def test_a_target_epsilon_forbids_statistics_from_the_data(tmp_path: Path) -> No
         run(experiment, tmp_path / "run")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("promise", "named"),
     [
@@ -193,6 +196,7 @@ def test_a_target_epsilon_needs_declared_columns_for_every_method(
             assert fedgen.run(experiment, tmp_path / "run").state == "completed"
 
 
+@pytest.mark.ci
 def test_a_target_epsilon_forbids_scaling_by_all_samples(tmp_path: Path) -> None:
     experiment = fedgen.Experiment(data={"standardise": True}, privacy={"epsilon": 8.0})
     with pytest.raises(fedgen.SettingError, match=r"data\.standardise = false.*privacy\.epsilon"):

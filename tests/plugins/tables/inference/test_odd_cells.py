@@ -298,6 +298,7 @@ def test_abbreviations_of_categories_are_reported(tmp_path: Path) -> None:
     assert not load_remarks(tmp_path, table("blood", ["A", "B", "AB", "0"]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("zero", ["0 kg", "0,0 kg"])
 def test_a_missing_value_code_is_recognised_in_any_notation(zero: str, tmp_path: Path) -> None:
     """By the line that the remark gives, and by that of a draft."""
@@ -412,6 +413,7 @@ def test_a_draft_says_why_it_leaves_numbers_out(case: str, tmp_path: Path) -> No
     assert re.search(f'value = {{ type = "text" }}  # left out: .*{message}', str(draft_schema(tmp_path / "table.csv")))
 
 
+@pytest.mark.ci
 def test_the_report_has_the_remarks_of_an_earlier_run(tmp_path: Path) -> None:
     class Listening(Observer):
         def __init__(self) -> None:

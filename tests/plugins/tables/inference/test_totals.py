@@ -109,6 +109,7 @@ def test_sums_of_rounded_numbers_are_sums(tmp_path: Path) -> None:
     assert len(without_totals(read_table(path)).places) == 26
 
 
+@pytest.mark.ci
 def test_few_small_numbers_are_not_sums(tmp_path: Path) -> None:
     for seed in range(60):
         random = np.random.default_rng(seed)
@@ -118,6 +119,7 @@ def test_few_small_numbers_are_not_sums(tmp_path: Path) -> None:
         assert without_totals(table) is table
 
 
+@pytest.mark.ci
 def test_every_row_of_a_file_keeps_its_place_in_predictions(tmp_path: Path) -> None:
     """Rows with totals have no prediction; those in memory are samples, whatever they add up to."""
     rows = [f"{row},{row * row % 17},{'pq'[row % 3 > 0]}" for row in range(1, 41)]
@@ -133,6 +135,7 @@ def test_every_row_of_a_file_keeps_its_place_in_predictions(tmp_path: Path) -> N
     assert len(load_alone(folder).predict(cells)) == 4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", ["an empty cell for the group", "the group", "one sum alone", "the number of beds"])
 @pytest.mark.parametrize(
     ("beds", "without"),
@@ -206,6 +209,7 @@ def test_totals_may_be_rounded_out_of_date_or_come_first(
     assert kept(tmp_path, ["age,cost,stay", *([total, *samples] if is_first else [*samples, total])]) == samples
 
 
+@pytest.mark.release
 def test_visits_of_patients_and_large_amounts_are_not_sums(tmp_path: Path) -> None:
     for seed in range(90):
         random = np.random.default_rng(seed)

@@ -34,6 +34,7 @@ def squared_errors(numbers: np.ndarray, weights, distributions) -> float:
     return total
 
 
+@pytest.mark.ci
 @given(st.integers(0, 1_000), st.integers(1, 300), st.integers(1, 20))
 @settings(max_examples=60, deadline=None)
 def test_every_component_keeps_its_values_and_no_swap_does_harm(seed: int, rows: int, kinds: int) -> None:
@@ -55,7 +56,7 @@ def test_balancing_reduces_spurious_relations_of_columns(rows: int) -> None:
     assert squared_errors(after, weights, distributions) < squared_errors(before, weights, distributions) / 5
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_single_row_is_still_a_sample_of_the_mixture() -> None:
     """Also in three columns at once, of which swaps know nothing; the place of a row among the others tells nothing."""
     random = np.random.default_rng(0)

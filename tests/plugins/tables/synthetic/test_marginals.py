@@ -44,6 +44,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Result:
     return fedgen.run(experiment(), tmp_path_factory.mktemp("marginals") / "run")
 
 
+@pytest.mark.release
 def test_rows_are_like_those_of_all_participants(finished: Result) -> None:
     assert finished.rounds == 0
     assert finished.metrics["quality"] > 0.85
@@ -54,6 +55,7 @@ def test_rows_are_like_those_of_all_participants(finished: Result) -> None:
     assert {*table["smoker"]} == {"yes", "no"}
 
 
+@pytest.mark.release
 def test_an_export_draws_the_same_rows(finished: Result, tmp_path: Path) -> None:
     folder = fedgen.export(finished.folder, tmp_path / "generator")
     for where in (None, "ward = heart", ["age >= 60", "smoker=yes"]):
@@ -65,6 +67,7 @@ def test_an_export_draws_the_same_rows(finished: Result, tmp_path: Path) -> None
         np.testing.assert_array_equal(samples[0].y, samples[1].y)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("where", "holds"),
     [
@@ -80,6 +83,7 @@ def test_sampled_rows_satisfy_the_conditions(finished: Result, where: Any, holds
     assert holds(generator.table(samples)).all()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("where", "said"),
     [
@@ -99,7 +103,7 @@ DECLARED = {"dataset": {"name": "table", "path": PATIENTS, "schema": str(Path(PA
 ONE = {"dataset": {"name": "table", "path": PATIENTS, "client": "hospital", "ignore": ["ward", "smoker", "pressure"]}}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_noise_changes_the_rows_and_is_charged_as_asked(run_in: Callable[..., Result]) -> None:
     loud, quiet = (
         run_in(experiment({"epsilon": epsilon}, privacy={"noise": "repeatable"}, data=DECLARED), str(epsilon))
@@ -118,7 +122,7 @@ def test_noise_changes_the_rows_and_is_charged_as_asked(run_in: Callable[..., Re
     assert card["data"] == {"dataset": "patients", "sha256": None}  # a hash tells whether a row was there
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_medians_keep_the_range_of_a_column(run_in: Callable[..., Result]) -> None:
     """Most participants have nobody who is younger than 30."""
     pooled = run_in(experiment({"pooling": "median"}))
@@ -127,7 +131,7 @@ def test_medians_keep_the_range_of_a_column(run_in: Callable[..., Result]) -> No
     assert pooled.metrics["quality"] > 0.8
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_one_byzantine_client_is_outweighed(run_in: Callable[..., Result]) -> None:
     lie = {"clients": [2], "attack": {"name": "scaling", "scale": 1e3}}
     quality = {
@@ -160,6 +164,7 @@ def test_impossible_settings_are_refused(
         run_in(experiment(method, **tables))
 
 
+@pytest.mark.release
 def test_the_error_for_an_inferred_schema_includes_a_draft(run_in: Callable[..., Result], tmp_path: Path) -> None:
     """With rules, formulas and steps; columns that the experiment ignores need none."""
     random = np.random.default_rng(0)
@@ -201,7 +206,7 @@ def clinic(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], di
     return {"name": "table", "path": str(folder / "clinic.csv"), "schema": str(folder / "clinic.toml")}, columns
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("epsilon", [0.3, 1.0, 3.0])
 def test_a_small_table_keeps_what_the_run_says(
     epsilon: float, clinic: tuple[dict[str, Any], dict[str, np.ndarray]], run_in: Callable[..., Result], tmp_path: Path
@@ -220,6 +225,7 @@ def test_a_small_table_keeps_what_the_run_says(
         assert found > 2 / 3 * real or real < hidden
 
 
+@pytest.mark.release
 def test_peers_reach_the_generator_of_server_based_training(finished: Result, run_in: Callable[..., Result]) -> None:
     peers = run_in(experiment(federation={"mode": "gossip"}, gossip={"topology": {"name": "k_regular", "degree": 2}}))
     rows = [fedgen.sample(result.folder, 20).x for result in (finished, peers)]
@@ -234,7 +240,7 @@ class Stop(fedgen.Observer):
             signal.raise_signal(signal.SIGINT)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stopped_run_reaches_the_same_generator_and_ledger(run_in: Callable[..., Result], tmp_path: Path) -> None:
     private = experiment({"epsilon": 5.0}, privacy={"noise": "repeatable"}, data=DECLARED)
     whole = run_in(private, "whole")
@@ -247,6 +253,7 @@ def test_a_stopped_run_reaches_the_same_generator_and_ledger(run_in: Callable[..
     assert len(ledgers[0]["releases"]) == len(ledgers[1]["releases"]) == 4
 
 
+@pytest.mark.ci
 def test_rows_come_straight_from_a_result(finished: Result) -> None:
     generator = fedgen.load_generator(finished.folder)
     np.testing.assert_array_equal(generator.sample(9).x, fedgen.sample(finished, 9).x)
@@ -254,7 +261,7 @@ def test_rows_come_straight_from_a_result(finished: Result) -> None:
         generator.sample(5, labels="yes", where="diabetes=no")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_privacy_budget_applies_per_row_if_noise_protects_rows(run_in: Callable[..., Result]) -> None:
     enough = run_in(experiment({"epsilon": 5.0}, privacy={"epsilon_budget": 5.1}, data=DECLARED), "enough")
     assert enough.metrics["quality"] > 0
@@ -264,6 +271,7 @@ def test_a_privacy_budget_applies_per_row_if_noise_protects_rows(run_in: Callabl
         fedgen.sample(short, 5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["exact", "undeclared"])
 def test_stored_runs_and_exports_still_generate_the_same_rows(name: str, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(TABLES, tmp_path / "tables"))
@@ -277,6 +285,7 @@ def test_stored_runs_and_exports_still_generate_the_same_rows(name: str, tmp_pat
     assert fedgen.resume(folder / name).metrics["quality"] > 0.5
 
 
+@pytest.mark.ci
 def test_a_stored_run_resumes_within_its_epsilon(tmp_path: Path) -> None:
     """It was stopped after its second exchange."""
     folder = Path(shutil.copytree(TABLES, tmp_path / "tables"))
@@ -288,7 +297,7 @@ def test_a_stored_run_resumes_within_its_epsilon(tmp_path: Path) -> None:
     assert len(fedgen.sample(result, 9).y) == 9
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_runs_with_one_share_for_ranks_keep_their_bins_and_their_epsilon(tmp_path: Path) -> None:
     """One is finished, the other was stopped after its second exchange."""
     folder = Path(shutil.copytree(STORED / "0ffbfb4d" / "tables", tmp_path / "tables"))
@@ -304,6 +313,7 @@ def test_runs_with_one_share_for_ranks_keep_their_bins_and_their_epsilon(tmp_pat
     assert len(fedgen.sample(resumed, 9).y) == 9
 
 
+@pytest.mark.ci
 def test_runs_with_coarser_bins_for_many_labels_keep_them(tmp_path: Path) -> None:
     folder = Path(shutil.copytree(STORED / "37bd3909" / "tables", tmp_path / "tables"))
     path = folder / "kinds" / "resolved.toml"
@@ -320,7 +330,7 @@ def test_a_histogram_of_numbers_on_a_grid_has_no_false_peaks(step: float) -> Non
     assert len({*np.asarray(picture.curves[0].y)[:-1].round(6).tolist()}) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("noise", "repeats"), [("system", False), ("repeatable", True)])
 def test_a_report_claims_equal_hashes_only_with_repeatable_noise(noise: str, repeats: bool, tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text(

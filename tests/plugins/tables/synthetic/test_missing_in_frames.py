@@ -8,7 +8,7 @@ import fedgen
 pytest.importorskip("pandas")
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("gap", ["", "NA"])
 def test_every_kind_of_column_keeps_its_share_of_missing_values(gap, tmp_path):
     generator = np.random.default_rng(0)

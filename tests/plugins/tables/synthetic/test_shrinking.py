@@ -54,12 +54,13 @@ def kept(rows: int, columns: int, epsilon: float, seed: int) -> float:
     return float(real @ synthetic / (real @ real))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("columns", "least"), [(5, 0.95), (24, 0.7)])
 def test_correlations_of_few_rows_keep_their_size(columns: int, least: float) -> None:
     assert least < np.mean([kept(600, columns, 3.0, seed) for seed in range(4)]) < 1.05
 
 
+@pytest.mark.ci
 def test_many_columns_of_few_rows_are_cut_where_their_rows_are() -> None:
     x, y = related(450, 30, 0)
     counting, sketch, _ = counted(x, y, 1.0, 0)
@@ -90,7 +91,7 @@ def test_noise_at_the_end_of_a_range_is_no_peak() -> None:
     assert rows.tolist() == [0, 200, 200, 60, 15]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("rows", "columns", "groups"), [(3, 2, 2), (30, 1, 2), (40, 4, 7), (200, 3, 1)])
 @pytest.mark.parametrize("epsilon", [0.05, 50.0])
 def test_any_table_gives_rows(rows: int, columns: int, groups: int, epsilon: float) -> None:

@@ -53,6 +53,7 @@ def test_every_cell_round_trips(standardise: bool, tmp_path: Path) -> None:
     assert rows == wanted
 
 
+@pytest.mark.ci
 def test_a_schema_round_trips_through_its_record(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", [HEAD, *LINES])
     schema = load(tmp_path, "table", label="sick").schema
@@ -70,6 +71,7 @@ def test_no_sample_is_outside_the_range_of_the_table(tmp_path: Path) -> None:
     assert {name: table[name][0] for name in wanted} == wanted
 
 
+@pytest.mark.ci
 @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\r"), min_size=1), min_size=1, max_size=4))
 @settings(max_examples=100)
 def test_no_text_is_a_formula(cells: list[str]) -> None:
@@ -99,6 +101,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "run"
 
 
+@pytest.mark.release
 def test_generators_of_tables_give_tables(trained: Path, tmp_path: Path) -> None:
     assert main(["sample", str(trained), "--n", "7", "--label", "yes", "--out", str(tmp_path / "rows.csv")]) == 0
     head, *rows = csv.reader((tmp_path / "rows.csv").read_text("utf-8").splitlines())
@@ -116,6 +119,7 @@ def test_generators_of_tables_give_tables(trained: Path, tmp_path: Path) -> None
     ]
 
 
+@pytest.mark.ci
 def test_the_report_lists_the_columns(trained: Path, tmp_path: Path) -> None:
     rows = column_rows(RunFolder.read(trained))
     assert rows[0] == TITLES
@@ -131,6 +135,7 @@ def test_the_report_lists_the_columns(trained: Path, tmp_path: Path) -> None:
     assert "[&#39;&lt;b&gt;&#39;]" in write_report(tmp_path / "run").read_text("utf-8")
 
 
+@pytest.mark.ci
 def test_generators_of_other_data_have_no_columns(trained: Path, tmp_path: Path) -> None:
     fedgen.export(trained, tmp_path / "exported")
     card = json.loads((tmp_path / "exported" / "card.json").read_text())

@@ -105,7 +105,7 @@ def test_small_groups_are_scored_by_their_labels() -> None:
     assert likeness(real, {**real, "place": np.array(["city"] * 400)}, "sick").groups == {("place", "isle"): 0.0}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_what_is_learned_from_a_table_is_tested_on_real_rows() -> None:
     real, _ = tables(0, 0)
     test, _ = tables(1, 0)

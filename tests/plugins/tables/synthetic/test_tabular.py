@@ -44,6 +44,7 @@ def returned(grid: ColumnGrid, x: np.ndarray) -> np.ndarray:
     return back
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("known", [True, False])
 @given(st.lists(st.integers(-50_000, 50_000), min_size=1, max_size=50), st.integers(0, 3))
 @settings(max_examples=100, deadline=None)
@@ -73,6 +74,7 @@ def test_categories_and_missing_values_round_trip_through_grid_positions() -> No
     assert [gaps.cell(place) for place in (3, 10)] == ["3", "missing"]
 
 
+@pytest.mark.ci
 @given(st.lists(st.tuples(st.integers(0, 99), st.integers(0, 99), st.booleans()), min_size=1, max_size=30))
 @settings(max_examples=100, deadline=None)
 def test_numbers_round_trip_through_residuals_of_a_formula(rows: list[tuple[int, int, bool]]) -> None:
@@ -138,6 +140,7 @@ def ends(values: Callable[[np.random.Generator], np.ndarray], high: float, noise
     return np.array(found)
 
 
+@pytest.mark.ci
 def test_noise_far_from_all_rows_is_not_taken_for_rows() -> None:
     """Visits of 600 people, 10 at most where 50 would be allowed."""
     last, largest = ends(lambda random: random.poisson(random.integers(18, 90, 600) / 20), 50.0, 5.0).T
@@ -145,6 +148,7 @@ def test_noise_far_from_all_rows_is_not_taken_for_rows() -> None:
     assert (last >= 6).mean() > 0.95
 
 
+@pytest.mark.ci
 def test_the_last_rows_of_a_tail_are_not_spread_over_the_rest_of_the_range() -> None:
     """With some noise they make a stretch that reaches from the others to the end."""
     grid = ColumnGrid.of(number(high=400.0))
@@ -159,6 +163,7 @@ def test_the_last_rows_of_a_tail_are_not_spread_over_the_rest_of_the_range() -> 
     assert np.mean(far) < 0.015
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("at_once", [0, 150])
 def test_noise_does_not_pile_up_at_the_shortest_durations(at_once: int) -> None:
     """They last up to three days, and are counted by single seconds at first; some may take no time at all."""
@@ -209,6 +214,7 @@ def test_a_tail_that_noise_hides_is_restored() -> None:
     assert end == still == 89
 
 
+@pytest.mark.ci
 def test_a_long_tail_is_preserved() -> None:
     """Prices of which one in a hundred is above 200."""
     last, _ = ends(lambda random: np.exp(random.normal(3.2, 0.9, 6_000)).clip(1, 2_000), 2_000.0, 5.0).T
@@ -216,6 +222,7 @@ def test_a_long_tail_is_preserved() -> None:
     assert last.min() > 150
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(-50, 500), min_size=1, max_size=20), st.integers(0, 1_000))
 @settings(max_examples=100, deadline=None)
 def test_projected_counts_add_up_and_are_the_nearest(counts: list[int], total: int) -> None:
@@ -303,6 +310,7 @@ def drawer() -> MixtureSampler:
     return MixtureSampler(counting.grids, bins, mixture.weights.double().numpy(), distributions, 4)
 
 
+@pytest.mark.ci
 def test_rows_have_the_relations_that_were_counted() -> None:
     x = drawer().draw(np.zeros(2_000, np.int64), 0)
     np.testing.assert_array_equal(x[:, 1:].sum(1), 1)
@@ -313,7 +321,7 @@ def test_rows_have_the_relations_that_were_counted() -> None:
     assert label_distribution[1] / label_distribution.sum() == pytest.approx(0.25, abs=0.02)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_few_rows_have_each_value_nearly_as_often_as_expected() -> None:
     whole = drawer()
     reds = {
@@ -351,6 +359,7 @@ def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> MixtureS
     return MixtureSampler(grids, bins, mixture.weights.double().numpy(), distributions, x.shape[1])
 
 
+@pytest.mark.release
 def test_few_drawn_rows_match_the_real_correlations_better_than_random_ones() -> None:
     """Those of 400 rows that are drawn one by one are off by .05."""
     random = np.random.default_rng(0)
@@ -361,6 +370,7 @@ def test_few_drawn_rows_match_the_real_correlations_better_than_random_ones() ->
     assert np.sqrt(np.square(errors).mean()) < 0.025
 
 
+@pytest.mark.release
 def test_the_fit_adds_no_relations_to_uninformative_labels() -> None:
     """Both labels have the same rows, of which one has three times as many."""
     random = np.random.default_rng(0)
@@ -377,7 +387,7 @@ def test_the_fit_adds_no_relations_to_uninformative_labels() -> None:
     assert np.log(first / second).std() < 0.6  # 1.5 with kinds that labels do not share
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_each_of_many_labels_keeps_its_own_numbers() -> None:
     """Without noise; the rarest has some dozen rows, which no rows in other bins are added to."""
     random = np.random.default_rng(0)
@@ -391,6 +401,7 @@ def test_each_of_many_labels_keeps_its_own_numbers() -> None:
     assert np.mean([drawn.std() / real.std() for drawn, real in both]) < 1.2
 
 
+@pytest.mark.release
 def test_labels_keep_relations_in_which_they_differ() -> None:
     random = np.random.default_rng(0)
     labels = random.integers(0, 2, 4_000)
@@ -402,6 +413,7 @@ def test_labels_keep_relations_in_which_they_differ() -> None:
         np.testing.assert_allclose(np.corrcoef(drawn.T), np.corrcoef(x[labels == label].T), atol=0.04)
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=60), st.integers(0, 100))
 @settings(max_examples=100, deadline=None)
 def test_numbers_are_spread_over_the_rows_of_each_cell(cells: list[int], percent: int) -> None:
@@ -413,6 +425,7 @@ def test_numbers_are_spread_over_the_rows_of_each_cell(cells: list[int], percent
         assert abs((own < percent / 100).sum() - percent / 100 * len(own)) <= 1 + 1e-9
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("condition", "holds"),
     [
@@ -554,6 +567,7 @@ def test_undeclared_decimal_places_are_counted() -> None:
     assert not undeclared_columns(replace(schema, columns=declared))
 
 
+@pytest.mark.ci
 def test_no_row_is_an_outlier_if_the_range_is_unknown() -> None:
     """Days of a year, of which noise once made some of the year -784."""
     random = np.random.default_rng(0)

@@ -55,7 +55,7 @@ def test_a_heat_map_names_both_settings_and_curves_name_their_methods(table: Run
     assert all(f">{method}</text>" in picture.svg for method in ("FedAvg", "SCAFFOLD") for picture in curves)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_third_setting_has_a_heat_map_for_each_value(tmp_path: Path) -> None:
     """Its value is part of the caption and of the file's name."""
     runs = [

@@ -71,10 +71,11 @@ IN_CI = {
 }
 
 
-@pytest.mark.ray
+@pytest.mark.release(unless=["spsa with newcomers"])
+@pytest.mark.needs("ray")
 @pytest.mark.parametrize(
     "case",
-    [pytest.param(case, marks=pytest.mark.extra if case in IN_CI else pytest.mark.slow) for case in CASES | MORE],
+    [pytest.param(case, marks=pytest.mark.ci if case in IN_CI else pytest.mark.release) for case in CASES | MORE],
 )
 def test_results_equal_those_of_the_serial_backend(case, tmp_path):
     chosen = collective((CASES | MORE)[case])
@@ -85,8 +86,8 @@ def test_results_equal_those_of_the_serial_backend(case, tmp_path):
 PAIRS = [*zip_longest(registry.members("rule"), registry.members("attack"))]
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 @pytest.mark.parametrize(("defence", "attack"), [(defence or "krum", attack or "alie") for defence, attack in PAIRS])
 def test_every_rule_and_every_attack(defence, attack, tmp_path):
     attacked = {"byzantine": {"attack": attack, "clients": 2}, "data": {"validation": 0.2, "clients": 8}}
@@ -94,8 +95,8 @@ def test_every_rule_and_every_attack(defence, attack, tmp_path):
     assert outcome(run(chosen, tmp_path / "run").folder) == serial(chosen, tmp_path)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_exhibits_and_the_best_model_come_from_the_workers(tmp_path):
     chosen = collective([rule("flag"), ALIE, {"data": {"validation": 0.2}}]).replace(tracking={"report": True})
     result = run(chosen, tmp_path / "run")
@@ -106,8 +107,8 @@ def test_exhibits_and_the_best_model_come_from_the_workers(tmp_path):
     assert "starting workers" in report
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_given_weights_are_scored_before_the_group_forms(tmp_path):
     weights = run(collective([SHORT], backend="serial"), tmp_path / "first").folder / "model.safetensors"
     chosen = collective([SHORT]).replace(model={"weights": str(weights)})
@@ -115,8 +116,8 @@ def test_given_weights_are_scored_before_the_group_forms(tmp_path):
     assert reasons(tmp_path / "run", "initial_metrics") == reasons(tmp_path / "serial", "initial_metrics") != []
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_secret_noise_is_the_same_on_all_workers_and_new_in_every_run(tmp_path):
     first, second = (run(collective([PRIVATE]), tmp_path / name) for name in "ab")
     assert first.state == second.state == "completed"
@@ -168,8 +169,8 @@ def custom(tmp_path_factory):
         yield {"search_path": [str(folder)]}
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_copies_of_the_state_that_differ_end_the_run_before_they_are_saved(custom, tmp_path):
     with pytest.raises(RunFailed, match=r"differ \(state/model on workers 0 and 1\).*unseeded.*object_store") as failed:
         run(collective([method("collective_parts:Unseeded")]), tmp_path / "run", **custom)
@@ -190,8 +191,8 @@ def disturbed(name, order, tmp_path, rounds=5, **runtime):
     return collective(changes, **runtime)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_ctrl_c_drops_only_the_round_in_progress(custom, tmp_path):
     chosen = disturbed("Stateful", f"{os.getpid()} {signal.SIGINT}", tmp_path)
     with pytest.raises(RunStopped) as stopped:
@@ -207,15 +208,10 @@ FAULTS = {
 }
 
 
-@pytest.mark.short(fault="frozen")
-@pytest.mark.ray
-@pytest.mark.parametrize(
-    "fault",
-    [
-        pytest.param("killed", marks=pytest.mark.extra),
-        *(pytest.param(each, marks=pytest.mark.slow) for each in ("frozen", "lost node")),
-    ],
-)
+@pytest.mark.ci
+@pytest.mark.release(unless=["frozen"])
+@pytest.mark.needs("ray")
+@pytest.mark.parametrize("fault", ["killed", "frozen", "lost node"])
 def test_a_fault_does_not_change_the_result(fault, custom, tmp_path, monkeypatch):
     name, number, runtime, reason = FAULTS[fault]
     if fault == "lost node":
@@ -227,8 +223,8 @@ def test_a_fault_does_not_change_the_result(fault, custom, tmp_path, monkeypatch
     assert outcome(folder) == serial(chosen, tmp_path)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_spsa_continues_from_the_replica_of_a_survivor(tmp_path):
     class Killing(Observer):
         def round(self, record):
@@ -243,8 +239,8 @@ def test_spsa_continues_from_the_replica_of_a_survivor(tmp_path):
     assert outcome(folder) == serial(chosen, tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_worker_that_joins_gets_its_share_of_the_state(tmp_path, monkeypatch):
     form, late, sizes = ray_group.RayGroup.form, [], []
 
@@ -267,8 +263,8 @@ def test_a_worker_that_joins_gets_its_share_of_the_state(tmp_path, monkeypatch):
     assert outcome(folder) == serial(chosen, tmp_path)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 @pytest.mark.parametrize(
     ("changes", "workers"),
     [([*SCAFFOLD, BUFFER, rule("centred_clipping")], 3), ([GOSSIP, CORRECTED, ALIE, CHURN], 2)],
@@ -284,8 +280,7 @@ def test_a_run_resumes_with_the_other_transport_and_other_workers(changes, worke
     assert len(json.loads((folder / "usage.json").read_text())["workers"]) == 3
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.usefixtures("brief_features")
 @pytest.mark.parametrize("feature", paired.FEATURES)
 def test_every_feature_works_or_is_refused(feature, tmp_path, monkeypatch):
@@ -306,7 +301,7 @@ def count_held(rank):
     return len(rank.pool._values)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["median under ALIE", "scaffold of a cohort", "gossip under ALIE with churn"])
 def test_ranks_free_their_values_without_the_garbage_collector(case, tmp_path, monkeypatch, request):
     groups, held = forking(monkeypatch.setattr), []
@@ -322,6 +317,7 @@ def test_ranks_free_their_values_without_the_garbage_collector(case, tmp_path, m
     assert max(held) <= 8
 
 
+@pytest.mark.ci
 def test_a_cluster_with_tls_is_refused_unless_unencrypted_traffic_is_accepted(monkeypatch):
     monkeypatch.setenv("RAY_USE_TLS", "1")
     with pytest.raises(SettingError, match=r"TLS.*runtime\.allow_unencrypted = true"):

@@ -10,7 +10,7 @@ from itertools import count
 import forked_group
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from data_path_cases import CASES, GGEUR, MODEL, experiment
 from forked_group import forking
 from torch.utils._python_dispatch import _get_current_dispatch_mode
@@ -35,10 +35,11 @@ def groups(monkeypatch):
     return forking(monkeypatch.setattr)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["gossip under ALIE with churn"])
 @pytest.mark.usefixtures("brief_features")
 @pytest.mark.parametrize(
-    "case", quick([*CASES, "ggeur"], "fedsyn", "buffer with state and a rule", "spsa", "gossip under ALIE with churn")
+    "case", in_ci([*CASES, "ggeur"], "fedsyn", "buffer with state and a rule", "spsa", "gossip under ALIE with churn")
 )
 def test_three_gpus_have_the_hash_of_one(case, groups, gpu, tmp_path):
     changes = [SMALL, ON_GPU, *CASES.get(case, [GGEUR])]
@@ -47,7 +48,7 @@ def test_three_gpus_have_the_hash_of_one(case, groups, gpu, tmp_path):
     assert (spread.sha256, spread.client_sha256) == (alone.sha256, alone.client_sha256)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["mean", "median under ALIE", "gossip"])
 def test_gloo_gives_the_same_hash_without_nccl(case, groups, gpu, tmp_path, monkeypatch):
     monkeypatch.setattr(forked_group, "MockNccl", None)
@@ -61,7 +62,7 @@ def report_items(result):
     return [json.loads(line) for line in (result.folder / "exhibits.jsonl").read_text().splitlines()]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.usefixtures("brief_features")
 @pytest.mark.parametrize("case", ["fedsyn", "gossip of GANs"])
 def test_the_report_of_a_gan_leaves_the_group_intact(case, groups, gpu, tmp_path, monkeypatch):
@@ -89,7 +90,7 @@ class ReportingDevice(LocalSgd):
         return [Text("device", "The device", context.on_gpu(device_of_learner, state))]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("hidden", [1, 256], ids=["state on the coordinator", "state on the ranks"])
 def test_a_rank_that_dies_during_the_report_loses_no_round(hidden, groups, gpu, tmp_path, monkeypatch):
     call, calls = forked_group.ForkedGroup.call, count()
@@ -120,7 +121,7 @@ def count_copies(rank):
     return rank.link.gather("copies", (counts.downloaded, counts.uploaded))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["mean", "flag", "gossip"])
 def test_updates_stripes_and_models_stay_on_the_gpus(case, groups, tmp_path):
     copies = []
@@ -151,8 +152,7 @@ class Damaging(forked_group.MockNccl):
         return work
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("is_faulty", [False, True])
 def test_the_doctor_compares_both_backends_and_writes_a_file(is_faulty, groups, gpu, monkeypatch, capsys, tmp_path):
     if is_faulty:

@@ -83,7 +83,8 @@ class Corrupting(MockNccl):
         return SimpleNamespace(is_completed=lambda: True, wait=lambda: None)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(only=["Hanging-no answer within 2 s", "Corrupting-wrong values"])
 @pytest.mark.parametrize(
     ("nccl", "reason"),
     [
@@ -196,8 +197,8 @@ def custom(tmp_path_factory):
         yield {"search_path": [str(folder)]}
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_prints_and_warnings_reach_the_user_once(custom, tmp_path, capsys):
     with pytest.warns(UserWarning, match="^of ") as warned:
         run(collective(method("failing_parts:Talking")), tmp_path / "run", **custom)
@@ -207,8 +208,8 @@ def test_prints_and_warnings_reach_the_user_once(custom, tmp_path, capsys):
     assert sorted(str(each.message) for each in warned) == ["of a client", "of the server"]
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 @pytest.mark.filterwarnings("ignore:of ")
 def test_output_printed_before_an_error_is_shown(custom, tmp_path, capsys):
     with pytest.raises(RunFailed, match="on purpose"):
@@ -221,16 +222,16 @@ def faulty(fault, tmp_path, **runtime):
     return collective(method("failing_parts:Faulty", order=str(tmp_path / "order")), **runtime)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_an_error_of_one_rank_names_its_process_and_node(custom, tmp_path):
     with pytest.raises(RunFailed, match="on one node") as failed:
         run(faulty("error", tmp_path), tmp_path / "run", **custom)
     assert f"only in process {(tmp_path / 'pid').read_text()} on this machine" in str(failed.value)
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_a_worker_with_a_cuda_error_in_a_transfer_is_replaced(custom, tmp_path):
     result = run(faulty("cuda", tmp_path), tmp_path / "run", **custom)
     pid = (tmp_path / "pid").read_text()
@@ -244,8 +245,8 @@ def test_a_worker_with_a_cuda_error_in_a_transfer_is_replaced(custom, tmp_path):
     pytest.fail("the worker still runs")
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_group_in_which_all_ranks_wait_is_formed_again(custom, tmp_path, monkeypatch):
     find_stall = ray_group.RayGroup._find_stall
 
@@ -261,8 +262,8 @@ def test_a_group_in_which_all_ranks_wait_is_formed_again(custom, tmp_path, monke
     assert result.sha256 == run(collective(backend="serial"), tmp_path / "serial").sha256
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_ctrl_c_does_not_wait_for_a_silent_link(custom, tmp_path, monkeypatch):
     monkeypatch.setattr(ray_group, "STOPPING_S", 1.0)
     with pytest.raises(RunStopped) as stopped:
@@ -270,8 +271,8 @@ def test_ctrl_c_does_not_wait_for_a_silent_link(custom, tmp_path, monkeypatch):
     assert stopped.value.result.rounds == 1
 
 
-@pytest.mark.ray
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_a_first_connection_that_fails_is_not_retried(tmp_path, monkeypatch):
     def without_address(rank, size, address, *others):
         return Membership(rank, size, "\0" if rank else address, *others)
@@ -282,9 +283,8 @@ def test_a_first_connection_that_fails_is_not_retried(tmp_path, monkeypatch):
     assert not retries(tmp_path)
 
 
-@pytest.mark.ray
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_the_doctors_transfer_survives_the_loss_of_a_ray_worker(monkeypatch):
     monkeypatch.setattr(transfer_doctor, "BACKENDS", ("gloo",))
     monkeypatch.setattr(transfer_doctor, "collective_experiment", lambda *arguments: collective())

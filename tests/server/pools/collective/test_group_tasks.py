@@ -9,7 +9,8 @@ from fedgen.server.pools.on_ray.ray_group import RayGroup
 from fedgen.server.pools.pool import Interrupt
 
 
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_every_worker_takes_tasks_after_it_was_a_rank(tiny):
     federation = Federation(tiny(runtime={"backend": "ray", "transport": "collective", "workers": 2}))
     with closing(RayGroup(federation, 2, Interrupt())) as group:

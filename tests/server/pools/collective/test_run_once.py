@@ -63,7 +63,8 @@ def count_calls(rank):
     return rank.link.gather("calls", len(CALLS))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["rule"])
 @pytest.mark.parametrize("kind", FUNCTIONS)
 def test_a_function_runs_on_one_rank_and_the_others_only_send_their_stripe(kind, tmp_path, monkeypatch):
     calls, moved = run_on_ranks([FUNCTIONS[kind], {"aggregation": {"slice": 1024}}], tmp_path, monkeypatch)
@@ -75,7 +76,7 @@ def against_the_model(honest, model):
     return sum(weight.sum() for weight in model.parameters()) - honest.mean(0)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_attack_in_gossip_reads_the_models_of_other_ranks(tmp_path, monkeypatch):
     forking(monkeypatch.setattr)
     attacked = {"byzantine": {"attack": against_the_model, "clients": 1}, "data": {"clients": 6}}
@@ -84,13 +85,13 @@ def test_an_attack_in_gossip_reads_the_models_of_other_ranks(tmp_path, monkeypat
     assert run(experiment(changes, transport="collective", workers=2), tmp_path / "ranks").sha256 == alone.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_error_of_the_function_ends_the_run_with_its_message(tmp_path, monkeypatch):
     with pytest.raises(RunFailed, match=r"training\.server failed.*4 tensors"):
         run_on_ranks([{"training": {"server": failing_server}, "data": {"clients": 3}}], tmp_path, monkeypatch)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.usefixtures("brief_features")
 def test_the_generator_of_servergen_is_trained_on_one_rank(tmp_path, monkeypatch):
     def varying(*arguments, plain=servergen._compute_generator_gradients):

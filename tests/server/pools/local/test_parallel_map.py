@@ -22,6 +22,7 @@ def three_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
 
 
+@pytest.mark.ci
 def test_only_long_work_leaves_the_process() -> None:
     def where(seconds: float) -> int:
         time.sleep(seconds)
@@ -35,6 +36,7 @@ def test_only_long_work_leaves_the_process() -> None:
         assert os.getpid() not in {*on_all_cores(where, [0.0] * 2, long=True)}
 
 
+@pytest.mark.ci
 def test_nested_parallel_work_shares_the_cores() -> None:
     """Two parts on three cores have one each."""
 
@@ -49,6 +51,7 @@ def test_nested_parallel_work_shares_the_cores() -> None:
         assert [len({*part}) for part in parts] == [2, 2]
 
 
+@pytest.mark.ci
 def test_an_error_of_the_work_is_raised() -> None:
     def fails(number: int) -> int:
         raise FedgenError(f"{number} is wrong")
@@ -57,6 +60,7 @@ def test_an_error_of_the_work_is_raised() -> None:
         [*on_all_cores(fails, range(3), long=True)]
 
 
+@pytest.mark.ci
 def test_sample_metrics_do_not_depend_on_the_number_of_cores() -> None:
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(60, 5, generator=generator), torch.arange(60) % 3

@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import forked
 import pytest
 import torch
 from hypothesis import given, settings
@@ -36,6 +37,7 @@ from fedgen.server.store.logs import read_lines
 # Records between processes.
 
 
+@pytest.mark.ci
 @given(st.integers(0, 3 * LARGE), st.sampled_from([torch.uint8, torch.float32, torch.bfloat16, torch.int64]))
 @settings(max_examples=30, deadline=None)
 def test_a_message_round_trips_through_a_socket(size: int, dtype: torch.dtype) -> None:
@@ -73,7 +75,8 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("case", CASES)
 def test_worker_processes_give_the_serial_hash(case: str, tmp_path: Path, copying: None) -> None:
     chosen = experiment(**CASES[case])
@@ -82,7 +85,7 @@ def test_worker_processes_give_the_serial_hash(case: str, tmp_path: Path, copyin
     assert (found.state, found.sha256) == ("completed", alone.sha256)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_spawned_workers_give_the_serial_hash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As where a user's module has threads of its own."""
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
@@ -91,7 +94,7 @@ def test_spawned_workers_give_the_serial_hash(tmp_path: Path, monkeypatch: pytes
     assert (found.state, found.sha256) == ("completed", alone.sha256)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [8, 16])
 def test_more_workers_than_cores_all_get_work(
     workers: int, tmp_path: Path, copying: None, monkeypatch: pytest.MonkeyPatch
@@ -135,6 +138,7 @@ def workers_of(parent: int) -> list[int]:
     return [int(each) for each in Path(f"/proc/{parent}/task/{parent}/children").read_text().split() if alive(each)]
 
 
+@pytest.mark.ci
 def test_a_killed_worker_does_not_change_the_hash(tmp_path: Path, copying: None) -> None:
     found = run(experiment(), tmp_path / "processes", observers=[Killing()])
     alone = run(experiment(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
@@ -149,6 +153,7 @@ def dies(federation: Federation, deadly: int, number: int) -> int:
     return number
 
 
+@pytest.mark.ci
 def test_a_block_that_kills_its_workers_fails_alone(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "DEATHS", 1)
     with pool_of(2, experiment()) as (pool, messages):
@@ -169,6 +174,7 @@ def waits(federation: Federation, stuck: int, number: int) -> int:
     return number
 
 
+@pytest.mark.ci
 def test_an_idle_block_times_out_and_a_busy_one_does_not(copying: None) -> None:
     with pool_of(2, experiment(runtime={"block_timeout_s": 1.5})) as (pool, messages):
         assert list(pool.map(waits, range(4), -1)) == [0, 1, 2, 3]
@@ -187,6 +193,7 @@ def fails(federation: Federation, kind: str, number: int) -> int:
     raise Odd(1, 2) if kind == "odd" else FedgenError("said plainly")
 
 
+@pytest.mark.ci
 def test_errors_of_tasks_come_back(copying: None) -> None:
     with pool_of(1, experiment()) as (pool, _):
         with pytest.raises(FedgenError, match="said plainly"):
@@ -207,6 +214,7 @@ def sums(federation: Federation, shared: None, item: tuple[RemoteRef[torch.Tenso
     return float(sum(held.value.sum() for held in item))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("sparing", [False, True])
 def test_results_kept_on_a_worker_can_be_read_by_other_processes(sparing: bool, copying: None) -> None:
     with pool_of(3, experiment(), sparing=sparing) as (pool, _):
@@ -219,6 +227,7 @@ def test_results_kept_on_a_worker_can_be_read_by_other_processes(sparing: bool, 
 # Only where it saves time.
 
 
+@pytest.mark.ci
 def test_small_blocks_stay_in_this_process(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
     with pool_of(2, experiment(), sparing=True) as (pool, _):
         monkeypatch.setattr(process_pool, "SENDING_S", 10.0)
@@ -230,6 +239,7 @@ def test_small_blocks_stay_in_this_process(copying: None, monkeypatch: pytest.Mo
         assert len({*mixed[1:]} - {os.getpid()}) == 2
 
 
+@pytest.mark.ci
 def test_workers_start_once_the_time_saved_would_cover_their_startup(
     copying: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,8 +264,8 @@ run(experiment(federation={{"rounds": 100_000}}), {folder!r})
 """
 
 
-@pytest.mark.slow
-@pytest.mark.short(number=signal.SIGKILL, anew=False)
+@pytest.mark.ci
+@pytest.mark.release(unless=["9-False"])
 @pytest.mark.parametrize(
     ("number", "anew"), [(signal.SIGKILL, False), (signal.SIGKILL, True), (signal.SIGINT, False), (signal.SIGINT, True)]
 )
@@ -284,6 +294,7 @@ def alive(process: int | str) -> bool:
         return False
 
 
+@pytest.mark.release
 def test_auto_takes_processes_once_they_save_time(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, copying: None
 ) -> None:
@@ -312,18 +323,16 @@ list(pool.map(busy, [0], {file!r}))
 """
 
 
-@pytest.mark.slow
-@pytest.mark.short(anew=False)
+@pytest.mark.ci
+@pytest.mark.release(only=["True"])
 @pytest.mark.parametrize("anew", [False, True])
 def test_a_block_does_not_outlive_a_killed_run(anew: bool, tmp_path: Path) -> None:
     file = tmp_path / "worker"
     code = BUSY.format(tests=str(HELPERS), file=str(file), anew=anew)
-    child = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.DEVNULL)
-    while not (file.exists() and file.read_text()):
-        assert child.poll() is None
-        time.sleep(0.05)
-    child.kill()
-    child.wait()
+    with forked.killed_at_exit(code, tmp_path) as is_running:
+        while not (file.exists() and file.read_text()):
+            assert is_running()
+            time.sleep(0.05)
     deadline = time.monotonic() + 10
     while alive(file.read_text()):
         assert time.monotonic() < deadline

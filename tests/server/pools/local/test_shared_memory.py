@@ -46,6 +46,8 @@ def writes(federation: Federation, rows: torch.Tensor, number: int) -> tuple[flo
     return before, len(shared_memory._MAPPED)
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["True"])
 @pytest.mark.parametrize("anew", [False, True])
 def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: not anew)
@@ -59,6 +61,7 @@ def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyP
             spare.clear()
 
 
+@pytest.mark.ci
 def test_cleared_memory_is_released_even_if_a_worker_has_mapped_it() -> None:
     spare = ReusableBuffers(common=True)
     kept, dropped = (spare.empty_like(ROWS).fill_(7) for _ in range(2))
@@ -88,7 +91,7 @@ def gossip(case: str, **runtime: Any) -> Any:
     return experiment(federation={"mode": "gossip"}).replace(**GOSSIP[case]).replace(runtime=runtime)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", GOSSIP)
 def test_gossip_in_shared_memory_gives_the_serial_result(case: str, tmp_path: Path) -> None:
     found = run(gossip(case), tmp_path / "processes")
@@ -96,6 +99,7 @@ def test_gossip_in_shared_memory_gives_the_serial_result(case: str, tmp_path: Pa
     assert (found.state, found.sha256, found.metrics) == ("completed", alone.sha256, alone.metrics)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", ["serial", "processes"])
 def test_three_arrays_of_all_models_serve_every_round(
     backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -111,7 +115,7 @@ def test_three_arrays_of_all_models_serve_every_round(
     assert made == [backend == "processes"] * 3
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("write", [1, 6])
 def test_a_worker_that_dies_while_writing_does_not_change_the_hash(
     write: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -1,7 +1,6 @@
 """Ray clusters of up to three nodes with networks of their own: what happens to nodes never changes the hash."""
 
 import json
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -12,121 +11,22 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cluster_runs import FILE, HASTY, MODULE, ClusterRun, serial  # noqa: F401
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
-from killed import wait_for_rounds
 from machines import HEAD, Machines, machines
-from networks import address, connect, inside, processes, wait_for
+from networks import address, inside, processes, wait_for
 from paths import HELPERS
 from sockets import listening
 
 from fedgen import resume, run
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.pools.project.files import SMALL_BYTES
-from fedgen.server.store.logs import read_lines
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("nodes")]
-
-FILE = """
-[data]
-clients = 20
-[model]
-name = "module_of_nodes:Net"
-[training]
-block = 1
-[federation]
-rounds = {rounds}
-cohort = 8
-[aggregation]
-rule = "median"
-[tracking]
-report = false
-"""
-
-MODULE = """
-import sys, time
-import torch
-from beside import WIDTH
-
-class Net(torch.nn.Sequential):
-    def __init__(self):
-        super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, 10))
-
-    def forward(self, x):
-        if "default_worker.py" in str(sys.orig_argv):
-            time.sleep(0.03)  # leaves the CPU to the nodes that the test waits for
-        return super().forward(x)
-"""
-
-
-class ClusterRun:
-    """A run on a cluster, of an experiment with modules of its own."""
-
-    def __init__(
-        self,
-        cluster: Machines,
-        folder: Path,
-        rounds: int,
-        *words: str,
-        name: str = "run",
-        number: int = 1,
-        **variables: str,
-    ) -> None:
-        (folder / "module_of_nodes.py").write_text(MODULE)
-        (folder / "beside.py").write_text("WIDTH = 32\n")
-        self.file, self.folder = folder / "experiment.toml", folder / name
-        self.file.write_text(FILE.format(rounds=rounds))
-        command = ["run", str(self.file), "--out", str(self.folder), "--json", *words]
-        command += ["--set", "runtime.checkpoint_every=10"]
-        self.process = cluster.run(*command, number=number, **variables)
-
-    def wait_for_rounds(self, rounds: int) -> None:
-        wait_for_rounds(self.folder, rounds, lambda: self.process.poll() is None)
-
-    def wait_for_workers(self, number: int) -> None:
-        """Until so many run, and no others are expected."""
-        wait_for(lambda: (events := self.events("workers")) and events[-1]["reason"].startswith(f"all {number} "), 600)
-
-    def is_stopped(self) -> tuple[dict[str, Any], str]:
-        """`ended`, of a run that ends after the current round."""
-        self.process.send_signal(signal.SIGINT)
-        result, output = self.ended()
-        assert result["state"] == "stopped", output
-        return result, output
-
-    def ended(self, seconds: float = 600) -> tuple[dict[str, Any], str]:
-        """(the JSON object of its last line, all that it printed)."""
-        output, _ = self.process.communicate(timeout=seconds)
-        last = output.splitlines()[-1]
-        assert last.startswith("{"), output
-        return json.loads(last), output
-
-    def events(self, kind: str) -> list[dict[str, Any]]:
-        return [event for event in read_lines(self.folder / "events.jsonl") if event["event"] == kind]
-
-
-@pytest.fixture
-def serial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[ClusterRun, int], str]:
-    """serial(running, rounds) -> the hash of the same experiment in one process."""
-
-    def serial_hash(running: ClusterRun, rounds: int) -> str:
-        monkeypatch.syspath_prepend(str(running.file.parent))
-        experiment = load_experiment(running.file, {"runtime.backend": "serial", "federation.rounds": rounds})
-        return run(experiment, tmp_path / "serial", search_path=(str(running.file.parent),)).sha256
-
-    return serial_hash
-
-
-HASTY = {
-    "RAY_health_check_initial_delay_ms": "0",
-    "RAY_health_check_period_ms": "1000",
-    "RAY_health_check_timeout_ms": "2000",
-    "RAY_health_check_failure_threshold": "5",
-}
-"""Ray notices within seconds that a node does not answer; by default it takes a minute."""
+pytestmark = [pytest.mark.needs("cluster"), pytest.mark.usefixtures("nodes")]
 
 
 FIT = """
@@ -146,8 +46,7 @@ def fit(model, loader, context):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_nodes_that_lack_a_package_or_a_file_are_avoided(
     tmp_path: Path, serial: Callable[[ClusterRun, int], str]
 ) -> None:
@@ -173,36 +72,12 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(
     assert result["sha256"] == serial(running, result["rounds"])
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_workers_come_and_go_with_nodes(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
-    """One node, joined late by two others, of which one is cut off the network and one is killed.
-
-    The address is in RAY_ADDRESS, as in a Ray job.
-    """
-    with machines(1, **HASTY) as cluster:
-        running = ClusterRun(cluster, tmp_path, 100_000, RAY_ADDRESS=HEAD)
-        running.wait_for_rounds(3)
-        cluster.start(2)
-        cluster.start(3)
-        running.wait_for_workers(3)
-        connect(2, False)
-        running.wait_for_workers(2)
-        cluster.kill(3)
-        running.wait_for_workers(1)
-        result, output = running.is_stopped()
-    assert f"RAY_ADDRESS = {HEAD}" in output
-    assert "its blocks are computed again" in running.events("retried")[0]["reason"]
-    assert result["sha256"] == serial(running, result["rounds"])
-
-
 def with_another(file: Path, other: Path) -> list[str]:
     """The start of a command that sees the contents of `other` in the place of a file or folder."""
     return ["unshare", "--mount", "sh", "-c", f'mount --bind {other} {file}; exec "$@"', "sh"]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
     tmp_path: Path, serial: Callable[[ClusterRun, int], str]
 ) -> None:
@@ -234,7 +109,7 @@ def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
     assert result["sha256"] == without["sha256"] == alone.sha256
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_encrypted_connections(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
     with machines(1, 2, **certificates(tmp_path)) as cluster:
         running = ClusterRun(cluster, tmp_path, 20, "--address", HEAD)
@@ -243,8 +118,7 @@ def test_encrypted_connections(tmp_path: Path, serial: Callable[[ClusterRun, int
     assert result["sha256"] == serial(running, 20)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
     """The second run connects from a machine that is no node of the cluster."""
     with machines(**certificates(tmp_path)) as cluster:
@@ -257,8 +131,7 @@ def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Cal
     assert result["sha256"] == second["sha256"] == serial(running, 20)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_the_ray_client_sends_the_token_without_ray_auth_mode(tmp_path: Path) -> None:
     """It is not told that the cluster requires one."""
     with machines() as cluster:
@@ -267,8 +140,7 @@ def test_the_ray_client_sends_the_token_without_ray_auth_mode(tmp_path: Path) ->
         assert run_from_outside(cluster, tmp_path)["rounds"] == 20
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_the_ray_client_drives_a_collective_run(tmp_path: Path) -> None:
     with machines() as cluster:
         cluster.start(1, "--ray-client-server-port=10001")
@@ -319,8 +191,7 @@ METRICS = 44217
 """Port of the head, where Ray shows everybody the metrics of its autoscaler."""
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_every_port_of_a_cluster_asks_for_the_token(tmp_path: Path) -> None:
     with machines(1, 2) as cluster:
         running = ClusterRun(cluster, tmp_path, 100_000, "--address", HEAD)
@@ -334,8 +205,7 @@ def test_every_port_of_a_cluster_asks_for_the_token(tmp_path: Path) -> None:
         running.is_stopped()
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_a_run_without_a_head_fails_and_can_be_resumed(
     tmp_path: Path, serial: Callable[[ClusterRun, int], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,6 +28,8 @@ def doors() -> Iterator[dict[str, str]]:
         yield {"head": address, "client": f"ray://127.0.0.1:{port}"}
 
 
+@pytest.mark.ci
+@pytest.mark.release(only=["head"])
 @pytest.mark.parametrize("door", ["head", "client"])
 def test_a_missing_or_wrong_token_is_reported(
     door: str, doors: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -47,6 +49,7 @@ def test_a_missing_or_wrong_token_is_reported(
     assert cluster_credentials(head) == {"RAY_AUTH_MODE": "token"}
 
 
+@pytest.mark.ci
 def test_auto_means_a_cluster_that_may_require_a_token(doors: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     monkeypatch.setenv("RAY_ADDRESS", doors["head"])
@@ -60,6 +63,7 @@ def test_auto_means_a_cluster_that_may_require_a_token(doors: dict[str, str], mo
         connection.leave()
 
 
+@pytest.mark.ci
 def test_a_port_of_another_service_of_ray_is_named(doors: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_AUTH_TOKEN", TOKEN)
     with pytest.raises(FedgenError, match=r"--ray-client-server-port.*ray://"):
@@ -68,7 +72,7 @@ def test_a_port_of_another_service_of_ray_is_named(doors: dict[str, str], monkey
         cluster_credentials(f"ray://{doors['head']}")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_listener_that_is_not_ray_is_reported_within_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "PROBE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -36,6 +36,8 @@ PLANNED = [
 ]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["flag"])
 @pytest.mark.parametrize("case", PLANNED)
 def test_the_plan_states_the_bytes_that_are_counted(case, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.server.pools.transport.SLICE", 1024)  # this small model then has equal stripes
@@ -72,6 +74,7 @@ def medoid(updates, f):
     return updates[0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", [medoid, {"name": "fldetector", "columns": 10_000}], ids=["function", "fldetector"])
 def test_the_plan_counts_the_columns_that_a_rule_gathers(rule, tmp_path, monkeypatch):
     links = Links(simulate(monkeypatch))
@@ -84,11 +87,13 @@ def test_the_plan_counts_the_columns_that_a_rule_gathers(rule, tmp_path, monkeyp
     assert needs.coordinator_link / MODEL == pytest.approx(links.second_round[0] + spare, abs=0.02)
 
 
+@pytest.mark.ci
 def test_the_plan_counts_client_state():
     with_momentum, without = (needs_of(*plan_inputs(case)).spread for case in ("auto", "flag"))
     assert with_momentum - without == 2 * 12 * MODEL  # the old and the new rows of a round
 
 
+@pytest.mark.ci
 def test_a_plan_that_exceeds_memory_is_refused_and_spilling_gets_a_note():
     assert "disk" not in check_needs(*plan_inputs("gossip"))
     assert "--object-store-memory" in check_needs(*plan_inputs("gossip", store_bytes=10 * MODEL))
@@ -109,7 +114,7 @@ def test_the_time_of_workers_is_split(monkeypatch):
     assert usage.split(10) == {}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_log_report_and_prometheus_split_the_rounds(tiny, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -133,10 +138,10 @@ def test_log_report_and_prometheus_split_the_rounds(tiny, tmp_path):
         assert f"</span>{activity}</td>" in result.report.read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.short(skew="none", backend="ray")
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("skew", ["none", "noise"])
-@pytest.mark.parametrize("backend", [pytest.param("ray", marks=pytest.mark.ray), "processes"])
+@pytest.mark.parametrize("backend", [pytest.param("ray", marks=pytest.mark.needs("ray")), "processes"])
 def test_the_workers_of_a_node_share_one_copy_of_the_data(backend, skew, monkeypatch):
     monkeypatch.setattr("fedgen.server.pools.on_ray.ray_supervisor.SHARED_DATA_BYTES", 0)
     monkeypatch.setattr(process_pool, "SHARED_DATA_BYTES", 0)

@@ -5,7 +5,7 @@ import sys
 from functools import cache
 
 import pytest
-from cases import quick
+from cases import in_ci
 from machines import HEAD
 from networks import NODES, inside, processes
 from paths import HELPERS
@@ -15,7 +15,7 @@ from benchmarks.traffic.cluster import WORKER_NODES, cluster, measured, start
 from fedgen import run
 from fedgen.server.store.logs import read_lines
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.needs("cluster")
 
 WEIGHTS = 2_000_000
 ROUNDS = 5
@@ -45,7 +45,10 @@ def nodes():
 
 @pytest.fixture(scope="module")
 def costs(nodes, request):
-    return measured(nodes, IN_CI if request.config.option.short else list(BUDGETS), WEIGHTS, ROUNDS)
+    """The costs of the mean, and of the other selected cases."""
+    selected = [item for item in request.session.items if item.name.startswith("test_a_round_stays_within_its_budgets")]
+    cases = dict.fromkeys(["mean", *(item.callspec.params["case"] for item in selected)])
+    return measured(nodes, list(cases), WEIGHTS, ROUNDS)
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +63,8 @@ def serial(tmp_path_factory):
     return hash_of
 
 
-@pytest.mark.parametrize("case", quick(BUDGETS, *IN_CI))
+@pytest.mark.release
+@pytest.mark.parametrize("case", in_ci(BUDGETS, *IN_CI))
 def test_a_round_stays_within_its_budgets(case, costs, serial):
     assert costs[case]["sha256"] == serial(case)
     assert costs[case]["coordinator"] <= BUDGETS[case]
@@ -68,6 +72,7 @@ def test_a_round_stays_within_its_budgets(case, costs, serial):
     assert costs[case]["memory"] < 8
 
 
+@pytest.mark.release
 def test_the_nodes_make_the_next_model_from_the_aggregate(costs):
     assert costs["mean"]["coordinator"] < 1.9, "the coordinator has sent the model"
 
@@ -80,6 +85,7 @@ federation = { mode = "gossip" }
 """
 
 
+@pytest.mark.release
 def test_a_run_that_cannot_fit_is_refused_before_anything_is_written(nodes, tmp_path):
     (tmp_path / "experiment.toml").write_text(TOO_MANY_PEERS)
     process = nodes.run("run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "run"), "--address", HEAD)
@@ -89,8 +95,7 @@ def test_a_run_that_cannot_fit_is_refused_before_anything_is_written(nodes, tmp_
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["auto", "mean", "flag", "gossip", "spsa"])
 def test_a_killed_worker_and_a_lost_node_do_not_change_the_hash(case, nodes, serial, tmp_path):
     for number in WORKER_NODES:

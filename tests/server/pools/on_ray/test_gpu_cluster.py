@@ -12,7 +12,7 @@ from typing import Any
 import pretended
 import pytest
 import torch
-from cases import quick
+from cases import in_ci
 from messages import missing
 from paths import HELPERS
 from simulated_cluster import simulate
@@ -65,14 +65,14 @@ def attacked(rule: Any = "median", attack: str = "sign_flip", wrappers: tuple[st
     }
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("rule", quick(registry.members("rule"), "mean", "flag", "centred_clipping", "fltrust"))
+@pytest.mark.release
+@pytest.mark.parametrize("rule", in_ci(registry.members("rule"), "mean", "flag", "centred_clipping", "fltrust"))
 def test_rules(rule: str, compare: Compare) -> None:
     compare(attacked(rule))
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("attack", quick(registry.members("attack"), "alie", "mimic"))
+@pytest.mark.ci
+@pytest.mark.parametrize("attack", in_ci(registry.members("attack"), "alie", "mimic"))
 def test_attacks(attack: str, compare: Compare) -> None:
     compare(attacked(attack=attack))
 
@@ -91,14 +91,14 @@ CASES: dict[str, Tables] = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.short(case="scaffold")
-@pytest.mark.parametrize("case", quick(CASES, "scaffold", "spsa", "ggeur", "gossip", "robust gossip"))
+@pytest.mark.ci
+@pytest.mark.release(unless=["scaffold"])
+@pytest.mark.parametrize("case", in_ci(CASES, "scaffold", "spsa", "ggeur", "gossip", "robust gossip"))
 def test_methods(case: str, compare: Compare) -> None:
     compare(CASES[case])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_generator_of_servergen_trains_on_a_worker(compare: Compare, monkeypatch: pytest.MonkeyPatch) -> None:
     from fedgen.fedsyn.servergen import ServerGen
     from fedgen.training.trainer import Trainer
@@ -115,7 +115,7 @@ def test_the_generator_of_servergen_trains_on_a_worker(compare: Compare, monkeyp
     assert devices == [pretended.GPU] * 8
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_run_on_gpu_workers_resumes(tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpu: Any) -> None:
     simulate(monkeypatch)
     tables = {"training": {"device": "cuda", "method": "scaffold"}, "runtime": {"backend": "ray"}}
@@ -123,6 +123,7 @@ def test_a_run_on_gpu_workers_resumes(tiny: Tiny, tmp_path: Path, monkeypatch: p
     assert resume(run(tiny(**tables), tmp_path / "part").folder, rounds=3).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("gpus", "clients", "on_host"), [(1, 8, False), (2, 8, True), (2, 1, False)])
 def test_the_coordinator_leaves_the_gpus_to_ray(gpus: int, clients: int, on_host: bool, tiny: Tiny) -> None:
     training = {"device": "auto", "block": 4}
@@ -202,9 +203,8 @@ class OnGpus(Digits): pass
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.cluster
+@pytest.mark.release
+@pytest.mark.needs("cluster")
 def test_a_head_without_a_gpu_drives_two_nodes_whose_gpus_are_full_at_first(tiny: Tiny, tmp_path: Path) -> None:
     """Logical GPUs of a real Ray, in a network namespace. The mock exists in workers only.
 

@@ -56,6 +56,7 @@ def test_a_worker_receives_the_coordinators_model_bit_for_bit(changed, sent, sto
     assert received(broadcasts, newcomer, model).numpy().tobytes() == model.numpy().tobytes()
 
 
+@pytest.mark.release
 def test_old_models_are_freed(store):
     broadcasts, worker = Broadcasts(store), BroadcastReceiver()
     model = torch.zeros(SIZE)

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import torch
+from needs import needs_of
 
 from fedgen import Experiment, Observer, Result, RoundRecord, registry, resume, run
 from fedgen.contracts import Context
@@ -67,8 +68,8 @@ def two_cpus() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def new_workers(request: pytest.FixtureRequest) -> None:
-    """Tests without the marker `ray` start their own workers, on a Ray of two CPUs."""
-    if not request.node.get_closest_marker("ray"):
+    """Tests without `needs("ray")` start their own workers, on a Ray of two CPUs."""
+    if "ray" not in needs_of(request.node):
         request.getfixturevalue("two_cpus")
 
 
@@ -90,8 +91,8 @@ class Sockets(Observer):
         self.own, self.rays = listening([os.getpid()]), listening(descendants(""))
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_only_this_user_of_this_machine_reaches_a_run(tmp_path: Path) -> None:
     sockets = Sockets()
     run(experiment(2, tracking={"prometheus": {"port": 0}}), tmp_path / "run", observers=[sockets])
@@ -107,8 +108,8 @@ def kill_a_worker_after(folder: Path, rounds: int) -> None:
     os.kill(descendants("ray::RayWorker")[0], signal.SIGKILL)
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_killed_worker_does_not_change_the_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     expected = run(experiment(40, runtime={"backend": "serial"}), tmp_path / "serial")
     killer = threading.Thread(target=kill_a_worker_after, args=(tmp_path / "ray", 2))
@@ -151,9 +152,8 @@ def assert_one_client_lost(result: Result, reason: str) -> None:
     assert [line["clients"]["admitted"] for line in read_lines(result.folder / "metrics.jsonl")] == [3, 3]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_block_that_kills_its_worker_ends_as_that_blocks_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,8 +164,8 @@ def test_block_that_kills_its_worker_ends_as_that_blocks_failure(
     assert re.search("memory.*runtime.workers.*training.block", result.message)
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_worker_whose_gpu_fails_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deed = f"os.unlink({str(tmp_path / 'marker')!r}); raise torch.AcceleratorError('CUDA error: device-side assert')"
     failing = with_deed(tmp_path, deed, monkeypatch)
@@ -183,8 +183,8 @@ def sleeps(federation: Federation, shared: int, number: int) -> int:
     return number
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_stuck_block_is_given_up() -> None:
     with pool_of(2, experiment(1)) as (pool, _):
         assert list(pool.map(sleeps, range(4), -1)) == [0, 1, 2, 3]
@@ -201,16 +201,15 @@ def computes(federation: Federation, shared: float, number: int) -> int:
     return number
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_block_may_take_longer_than_a_worker_may_be_silent() -> None:
     with pool_of(1, experiment(1)) as (pool, _):
         pool._block_timeout_s = 4.0
         assert list(pool.map(computes, range(1), 9.0)) == [0]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_stuck_block_is_given_up_and_stays_so_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stuck = with_deed(tmp_path, "time.sleep(3600)", monkeypatch, block_timeout_s=20.0)
     result = run(stuck, tmp_path / "run", search_path=(str(tmp_path),))
@@ -251,8 +250,7 @@ def foreign(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "_USERS", [])
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_more_workers_than_cpus_continue_with_those_that_start(foreign: None) -> None:
     with pool_of(50, experiment(1)) as (pool, messages):
         assert len(set(pool.map(pid, range(20), None))) == 2
@@ -261,7 +259,7 @@ def test_more_workers_than_cpus_continue_with_those_that_start(foreign: None) ->
     assert re.search("2 of 50.*2 CPUs", fewer)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_auto_is_the_clusters_cpus(foreign: None, monkeypatch: pytest.MonkeyPatch) -> None:
     hired: list[int] = []
     monkeypatch.setattr(ray_supervisor, "default_workers", lambda: 7)
@@ -275,6 +273,7 @@ def test_auto_is_the_clusters_cpus(foreign: None, monkeypatch: pytest.MonkeyPatc
         assert hired == [2, 1, 1], "concurrent runs of a study divide the cluster"
 
 
+@pytest.mark.ci
 def test_worker_slots_are_counted_on_each_usable_node() -> None:
     sizes = {"head": {"CPU": 1}, "odd": {"CPU": 3, "GPU": 4}, "large": {"CPU": 8, "GPU": 1}, "dead": {"CPU": 8}}
     nodes = [{"NodeID": name, "Alive": name != "dead", "Resources": has} for name, has in sizes.items()]
@@ -284,8 +283,7 @@ def test_worker_slots_are_counted_on_each_usable_node() -> None:
     assert WorkerPlaces(ray, 2, avoided=frozenset({"large"})).places(0) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_workers_time_out_without_a_free_cpu_and_start_once_one_is_free(foreign: None) -> None:
     import ray
 
@@ -320,8 +318,7 @@ def in_first_worker(folder: Path, deed: str, monkeypatch: pytest.MonkeyPatch, **
     return experiment(1, model={"name": f"{name}:Net"}, runtime=runtime)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_worker_that_hangs_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_supervisor, "PATIENCE_S", 0.5)
     with pool_of(2, in_first_worker(tmp_path, "time.sleep(3600)", monkeypatch), tmp_path) as (pool, messages):
@@ -334,7 +331,7 @@ def test_worker_that_hangs_while_it_starts_is_replaced(tmp_path: Path, monkeypat
     assert messages[-1] == "workers: all 2 Ray workers run"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_slow_start_and_a_file_that_no_machine_has_are_no_faults_of_a_node(
     foreign: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -360,8 +357,7 @@ def read_file(federation: Federation, shared: None, path: str) -> str:
     return Path(path).read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 def test_worker_that_dies_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pool_of(1, in_first_worker(tmp_path, "os._exit(1)", monkeypatch), tmp_path) as (pool, _):
         assert (tmp_path / "marker").exists()
@@ -372,6 +368,7 @@ def test_worker_that_dies_while_it_starts_is_replaced(tmp_path: Path, monkeypatc
         RayPool(Federation(in_first_worker(tmp_path, "os._exit(1)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
 
 
+@pytest.mark.ci
 def test_worker_that_cannot_even_be_made_is_named_with_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """As where fedgen is not installed."""
 
@@ -387,7 +384,7 @@ def test_worker_that_cannot_even_be_made_is_named_with_its_node(monkeypatch: pyt
         RayPool(Federation(experiment(1)), 1, Interrupt())
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_node_whose_workers_keep_dying_as_they_start_is_avoided(
     foreign: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -396,6 +393,7 @@ def test_a_node_whose_workers_keep_dying_as_they_start_is_avoided(
         RayPool(Federation(in_first_worker(tmp_path, "os._exit(2)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
 
 
+@pytest.mark.release
 def test_a_worker_startup_error_is_reported_with_its_cause_and_fix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -405,8 +403,8 @@ def test_a_worker_startup_error_is_reported_with_its_cause_and_fix(
     assert re.search("Ray worker.*No module named 'not_there_at_all'.*install it", str(raised.value))
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_every_rule_gives_the_same_bits_on_distributed_and_local_updates(tmp_path: Path) -> None:
     """One exchange of four blocks in many slices, then every registered rule over the same handles."""
     chosen = experiment(1, training={"block": 3}, aggregation={"rule": "median", "slice": 1024})
@@ -430,8 +428,8 @@ def test_every_rule_gives_the_same_bits_on_distributed_and_local_updates(tmp_pat
         journal.close()
 
 
-@pytest.mark.slow
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_broadcasts_are_not_written_to(tmp_path: Path) -> None:
     """What a worker receives is the driver's memory: whatever it does with it, the driver's bytes stay."""
     federation = Federation(
@@ -455,13 +453,14 @@ def test_broadcasts_are_not_written_to(tmp_path: Path) -> None:
         journal.close()
 
 
+@pytest.mark.ci
 def test_ray_folder_is_private_and_short() -> None:
     assert ray_home().stat().st_mode & 0o077 == 0
     assert (ray_home() / "token").stat().st_mode & 0o177 == 0
     assert len(str(ray_home())) < 40
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_address_where_nobody_listens_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     import ray
 
@@ -470,7 +469,7 @@ def test_address_where_nobody_listens_is_explained(monkeypatch: pytest.MonkeyPat
         connect("127.0.0.1:9", 1)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_machines_of_a_cluster_are_compared(foreign: None, monkeypatch: pytest.MonkeyPatch) -> None:
     federation = Federation(experiment(1))
     events: list[tuple[str, str]] = []
@@ -486,7 +485,7 @@ def test_machines_of_a_cluster_are_compared(foreign: None, monkeypatch: pytest.M
         RayPool(federation, 1, Interrupt())
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_doctor_examines_every_node() -> None:
     (probe,) = examine_nodes("local").values()
     found = {finding.subject: finding for finding in probe}
@@ -494,8 +493,9 @@ def test_doctor_examines_every_node() -> None:
     assert "data directory" in found
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.release(only=["collective"])
+@pytest.mark.needs("ray")
 @pytest.mark.parametrize("transport", ["object_store", "collective"])
 def test_calls_have_only_options_that_the_ray_client_accepts(
     transport: str, tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

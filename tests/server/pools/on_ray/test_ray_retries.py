@@ -44,7 +44,7 @@ except Exception:
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("message", "attempts"), [(TIMEOUT, 3), ("the path of a socket is too long", 1)])
 def test_the_own_ray_of_a_run_is_started_again_after_a_timeout(message, attempts, tmp_path):
     ended = forked.python(FAILING % message + OWN, tmp_path)
@@ -53,7 +53,7 @@ def test_the_own_ray_of_a_run_is_started_again_after_a_timeout(message, attempts
     assert message in error
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_node_is_started_again_after_a_timeout(tmp_path):
     ended = forked.python(FAILING % TIMEOUT + COMMAND, tmp_path)
     assert json.loads(ended.stdout) == [3, []]

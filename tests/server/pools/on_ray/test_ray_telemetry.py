@@ -13,7 +13,7 @@ from networks import wait_for
 
 from fedgen.server.store.run_folder import ray_home
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture

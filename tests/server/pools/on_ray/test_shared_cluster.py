@@ -35,7 +35,8 @@ def talking(tiny, user_module, name):
     )
 
 
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_output_reaches_the_terminal_and_the_run_folder_once(tiny, user_module, run_in, capsys):
     result = run_in(talking(tiny, user_module, "talks_in_run"))
     terminal = capsys.readouterr()
@@ -50,7 +51,8 @@ def print_and_raise(federation, shared, item):
     raise FedgenError("the task has failed")
 
 
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_the_output_of_a_failed_task_is_shown(federation, capsys):
     pool = RayPool(federation, 1, Interrupt())
     try:
@@ -61,7 +63,7 @@ def test_the_output_of_a_failed_task_is_shown(federation, capsys):
     assert capsys.readouterr().out.count("last words") == 1
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_output_of_a_study_reaches_the_terminal_and_each_run_folder(tiny, user_module, tmp_path, capsys):
     study = fedgen.sweep(talking(tiny, user_module, "talks_in_study"), out=tmp_path / "study", seeds=2)
     assert [(run.folder / "workers.log").read_text().count("printed in fit") for run in study.runs] == [8, 8]
@@ -74,7 +76,8 @@ def test_output_stays_off_a_stdout_that_is_reserved_for_json(capsys):
     assert tuple(capsys.readouterr()) == ("", "text")
 
 
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_run_waits_for_busy_resources_unless_it_has_a_timeout(tiny, monkeypatch):
     import ray
 

@@ -17,7 +17,7 @@ from fedgen.server.pools.on_ray.ray_workers import workers_kept
 from fedgen.server.pools.pool import Interrupt
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_next_run_gets_the_workers_of_the_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the hashes that the runs have in one process."""
     actors: list[set[Any]] = []
@@ -53,6 +53,7 @@ def test_the_next_run_gets_the_workers_of_the_last(tmp_path: Path, monkeypatch: 
     assert was_ever_connected()
 
 
+@pytest.mark.release
 def test_the_parts_of_a_split_sweep_together_cover_the_study(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -75,8 +76,8 @@ def test_the_parts_of_a_split_sweep_together_cover_the_study(
     assert main(["sweep", str(file), "--out", str(tmp_path / "none"), "--part", "4/4"]) == 2
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_a_kept_worker_frees_the_model_of_its_last_run(federation):
     def is_last_model_alive(federation, shared, item):
         last = getattr(sys, "last_model", lambda: None)()

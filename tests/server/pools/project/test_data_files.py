@@ -91,6 +91,7 @@ def own_rule(project, monkeypatch):
     sys.modules.pop("first_update", None)
 
 
+@pytest.mark.ci
 def test_a_large_data_folder_that_travels_is_not_reported_as_left_out(project, own_rule, monkeypatch):
     monkeypatch.setattr("fedgen.server.pools.project.files.SMALL_BYTES", len(FILES["data/south.csv"]))
     snapshot, failure = start_on_node(experiment_with("data").replace(aggregation={"rule": own_rule}), project)
@@ -141,7 +142,7 @@ def test_a_default_test_file_and_the_texts_of_a_tokenizer_travel(dataset, sent, 
     assert {name for name in sent_names(snapshot) if name.endswith(".csv")} == sent
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_the_test_file_beside_the_default_conversations_travels(project, tmp_path):
     pytest.importorskip("transformers")
     from language_models import conversations, save_language_models, write_jsonl
@@ -207,13 +208,16 @@ def test_the_error_says_why_a_file_stays_behind(obstacle, project, monkeypatch):
     assert len([*sending_notes(snapshot)]) == 1  # data that the nodes may have give no warning
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["hide_beside_project", "limit_each_file"])
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 def test_the_remedy_of_that_error_works(obstacle, project, monkeypatch):
     train = obstacle(project, monkeypatch)
     assert not start_on_node(experiment_with(train, send=[train]), project)[1]
 
 
-@pytest.mark.transformers
+@pytest.mark.release(unless=["images"])
+@pytest.mark.needs("hub")
 @pytest.mark.parametrize("kind", ["chat", "pairs", "images"])
 def test_a_model_object_brings_its_tokenizer_and_image_processor(kind, project):
     transformers = pytest.importorskip("transformers")
@@ -241,7 +245,7 @@ def test_a_model_object_brings_its_tokenizer_and_image_processor(kind, project):
     assert names.isdisjoint({"model.safetensors", "hf_token.txt"})
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_the_large_folder_of_a_model_object_gives_no_warning(project, monkeypatch):
     transformers = pytest.importorskip("transformers")
     from language_models import CHAT, save_language_models
@@ -256,7 +260,7 @@ def test_the_large_folder_of_a_model_object_gives_no_warning(project, monkeypatc
     assert len([*sending_notes(snapshot)]) == 1
 
 
-@pytest.mark.transformers
+@pytest.mark.needs("hub")
 def test_a_mapped_data_set_brings_only_its_own_rows(tmp_path, monkeypatch):
     datasets = pytest.importorskip("datasets")
     datasets.Dataset.from_dict({"ids": [[n] * 100 for n in range(2000)]}).save_to_disk(tmp_path / "cache")

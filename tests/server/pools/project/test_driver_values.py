@@ -9,6 +9,7 @@ from fedgen.basics.sharing.credentials import is_credential
 from fedgen.clients.project.node_values import NodeValues
 
 
+@pytest.mark.release
 def test_options_that_the_analysis_misses_travel(transfer):
     files = {
         "mine.py": "import other\nO = {'a': [1]}\nclass C: b = 1\ndef fit(*_): return eval('O, C.b, other.NAME')",
@@ -18,12 +19,14 @@ def test_options_that_the_analysis_misses_travel(transfer):
     assert transfer.install() == [[{"a": [2]}, 3, "y"], []]
 
 
+@pytest.mark.release
 def test_a_value_from_a_file_that_stays_behind_travels(transfer):
     mine = "import os\nRATE = 2 if os.path.exists('.local') else 1\ndef fit(*_): return RATE"
     transfer.take({"mine.py": mine, ".local": ""})
     assert transfer.install() == [2, []]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("send", [[], ["unused"]])
 def test_an_unused_module_and_its_data_travel_only_on_request(transfer, send):
     files = {"mine.py": "def fit(*_): return __import__('json')", "unused.py": "ROWS = []"}
@@ -40,6 +43,8 @@ CONFIGURATIONS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["items"])
 @pytest.mark.parametrize("kind", CONFIGURATIONS)
 def test_the_other_members_of_a_configuration_with_a_log_and_a_key_travel(transfer, kind):
     mine = f"{CONFIGURATIONS[kind]}\ncfg = Config()\ndef fit(*_): return cfg.rate, cfg.inner.size, cfg.log.close()"
@@ -54,6 +59,7 @@ def test_the_other_members_of_a_configuration_with_a_log_and_a_key_travel(transf
     assert {"api_key" in note for note in notes} == {True}
 
 
+@pytest.mark.ci
 def test_devices_and_paths_of_the_node_stay(transfer):
     mine = """
         import os, torch
@@ -92,6 +98,7 @@ def test_filters_and_names_of_tensors_are_no_credentials():
     assert [name for name, value in {**options, "DB_PASS": "x"}.items() if is_credential(name, value)] == ["DB_PASS"]
 
 
+@pytest.mark.ci
 def test_an_unread_configuration_of_a_library_takes_no_credential_along(transfer):
     files = {
         "../site-packages/omegaconf.py": "class DictConfig: pass",
@@ -103,6 +110,7 @@ def test_an_unread_configuration_of_a_library_takes_no_credential_along(transfer
     assert (b"SECRET" in sent, b"OPTION" in sent) == (False, True)
 
 
+@pytest.mark.ci
 def test_the_script_may_replace_a_path_that_both_machines_have(transfer):
     mine = """
         import os
@@ -121,6 +129,7 @@ def test_a_list_of_files_that_only_the_node_has_stays():
     assert not node.keeps("FILES", [__file__, __file__], [__file__])
 
 
+@pytest.mark.release
 def test_an_option_whose_default_needs_a_gpu_travels_between_machines_with_gpus(transfer):
     mine = "import torch\nAMP = torch.cuda.is_available()\nCOUNT = torch.cuda.device_count()\n"
     transfer.take({"mine.py": mine + "def fit(*_): return AMP, COUNT"}, "import mine; mine.AMP, mine.COUNT = 'off', 99")
@@ -129,6 +138,7 @@ def test_an_option_whose_default_needs_a_gpu_travels_between_machines_with_gpus(
     assert transfer.install(before=before)[0] == ["off", torch.cuda.device_count()]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["os.environ['ARCH']", "f'wide{18}'"])
 def test_the_options_of_a_module_with_a_computed_name_travel(transfer, name):
     mine = f"import importlib, os\ndef fit(*_): return importlib.import_module({name}).RATE"

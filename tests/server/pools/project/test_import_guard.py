@@ -21,6 +21,8 @@ DELETIONS = [
 SUBPROCESS = "subprocess.run(['rm', '-rf', 'output'])"
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["os.system('find output -type f -delete')-True"])
 @pytest.mark.parametrize(("line", "shares_disk"), [*((line, True) for line in DELETIONS), (DELETIONS[1], False)])
 def test_a_deletion_is_skipped(transfer, line, shares_disk):
     transfer.take({"mine.py": IMPORTS + line + FIT, "output/result.txt": "earlier"})
@@ -28,7 +30,7 @@ def test_a_deletion_is_skipped(transfer, line, shares_disk):
     assert (transfer.project / "output/result.txt").read_text() == "kept"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_deletion_by_a_subprocess_is_stopped_and_named(transfer):
     transfer.take({"mine.py": IMPORTS + SUBPROCESS + FIT})
     value, (message,) = transfer.install(on_node=RESULT, shares_disk=True)
@@ -37,6 +39,7 @@ def test_a_deletion_by_a_subprocess_is_stopped_and_named(transfer):
     assert (transfer.project / "output/result.txt").read_text() == "kept"
 
 
+@pytest.mark.ci
 def test_a_late_import_is_guarded_and_nothing_imports_it_for_inspection(transfer):
     transfer.take({"mine.py": "def fit(*_): import late", "late.py": IMPORTS + SUBPROCESS, **RESULT})
     assert transfer.install("'late' in sys.modules", shares_disk=True) == [False, []]
@@ -44,12 +47,14 @@ def test_a_late_import_is_guarded_and_nothing_imports_it_for_inspection(transfer
     assert (transfer.project / "output/result.txt").read_text() == "kept"
 
 
+@pytest.mark.release
 def test_an_import_may_delete_its_own_files_and_those_of_the_copy(transfer):
     mine = f"{IMPORTS}{DELETIONS[0]}\nos.mkdir('output')\nwith tempfile.NamedTemporaryFile(): pass{FIT}"
     transfer.take({"mine.py": mine}, "import mine; mine.pathlib.Path('output/a').touch()")
     assert transfer.install() == [1, []]
 
 
+@pytest.mark.ci
 def test_files_that_an_import_writes_keep_their_contents_and_a_log_continues(transfer):
     mine = """
 LOG = open('train.log', 'w')
@@ -72,6 +77,7 @@ def fit(*_):
     assert [(transfer.project / name).read_text() for name in names] == ["kept and more", *["kept"] * 4]
 
 
+@pytest.mark.ci
 def test_the_files_that_an_import_adds_stay(transfer):
     writes = "os.mkdir('output')\nLOG = open(f'output/{os.getpid()}.log', 'w')\ntorch.save(1, f'output/{os.getpid()}')"
     transfer.take({"mine.py": f"{IMPORTS}{DELETIONS[0]}\n{writes}\ndef fit(*_): print('line', file=LOG, flush=True)"})
@@ -81,7 +87,7 @@ def test_the_files_that_an_import_adds_stay(transfer):
     assert len([*transfer.project.glob("output/*")]) == 5
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("removal", ["os.remove('tmp')", "subprocess.run(['rm', 'tmp'])"])
 def test_an_import_removes_the_scratch_file_of_its_own_command(transfer, removal):
     transfer.take({"mine.py": f"{IMPORTS}os.system('echo 1 > tmp')\n{removal}{FIT}"})
@@ -89,6 +95,7 @@ def test_an_import_removes_the_scratch_file_of_its_own_command(transfer, removal
     assert not (transfer.project / "tmp").exists()
 
 
+@pytest.mark.ci
 def test_the_target_of_a_redirection_keeps_its_contents(transfer):
     transfer.take({"mine.py": f"{IMPORTS}os.system('echo new > output/result.txt 2>&1'){FIT}", **RESULT})
     assert transfer.install(on_node=RESULT, shares_disk=True)[0] == 1

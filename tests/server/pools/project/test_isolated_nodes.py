@@ -10,7 +10,7 @@ from isolated_cluster import ARGUMENTS, VARIABLES, isolated_cluster, write_files
 from machines import HEAD
 from networks import address, joined
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.needs("cluster")
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +26,7 @@ def lines_of(path):
     return [tuple(line.split()) for line in path.read_text().splitlines()]
 
 
+@pytest.mark.ci
 def test_a_project_has_one_hash_serially_on_spawned_workers_and_on_isolated_nodes(isolated):
     main = """
         import threading
@@ -56,6 +57,7 @@ def test_a_project_has_one_hash_serially_on_spawned_workers_and_on_isolated_node
     assert VARIABLES["LAB_TOKEN"].encode() not in stored
 
 
+@pytest.mark.release
 def test_a_sweep_fills_the_joined_cluster_and_keeps_its_code_and_data(isolated):
     """The first call on a node edits a module on the head, through the shared folder, and waits for the other node."""
     main = """
@@ -90,6 +92,7 @@ def test_a_sweep_fills_the_joined_cluster_and_keeps_its_code_and_data(isolated):
     assert set(loads.values()) == {1}
 
 
+@pytest.mark.release
 def test_lost_files_are_named_once_and_when_they_appear(isolated):
     files = {
         "saving.py": """
@@ -114,6 +117,7 @@ def test_lost_files_are_named_once_and_when_they_appear(isolated):
     assert not re.search(r"round[13].pt", output)
 
 
+@pytest.mark.release
 def test_the_check_names_what_travels_and_what_each_node_lacks(isolated):
     files = {
         "parts.py": """
@@ -148,6 +152,7 @@ def test_the_check_names_what_travels_and_what_each_node_lacks(isolated):
     assert VARIABLES["LAB_TOKEN"] not in ended.stdout + ended.stderr
 
 
+@pytest.mark.release
 def test_a_sweep_uses_a_late_node_and_its_demand_ends_with_it(isolated):
     """Each run trains for ever. With two nodes two do, and the third node gets a third run."""
     files = {

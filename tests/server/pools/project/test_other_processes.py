@@ -60,8 +60,8 @@ def experiment_of(mine, **runtime):
     )
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.release
+@pytest.mark.needs("ray")
 def test_kept_ray_workers_follow_each_change_of_a_variable(mine, tmp_path):
     hashes = []
     for index, penalty in enumerate((0.0, 2.0, 0.0)):
@@ -73,15 +73,15 @@ def test_kept_ray_workers_follow_each_change_of_a_variable(mine, tmp_path):
     assert hashes[0] == hashes[2] != hashes[1]
 
 
-@pytest.mark.extra
-@pytest.mark.ray
+@pytest.mark.ci
+@pytest.mark.needs("ray")
 def test_other_frozen_weights_on_a_worker_are_an_error(mine, tmp_path):
     experiment = experiment_of(mine, backend="ray", workers=1).replace(model={"name": mine.with_frozen_layer})
     with pytest.raises(FedgenError, match=r"model\.name .*frozen weights"):
         fedgen.run(experiment, tmp_path / "run")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_spawned_readers_get_a_changed_variable(mine, tmp_path, monkeypatch):
     mine.SHIFT = 3.0
     alone = fedgen.run(experiment_of(mine, backend="serial", loader_workers=0), tmp_path / "alone")
@@ -91,7 +91,7 @@ def test_spawned_readers_get_a_changed_variable(mine, tmp_path, monkeypatch):
     assert "training process" not in (with_reader.folder / "events.jsonl").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_spawned_runs_of_a_study_get_changed_variables_and_one_note_on_the_others(mine, tmp_path):
     mine.PENALTY, mine.LOCK = 2.0, threading.Lock()
     experiment = experiment_of(mine, backend="serial").replace(training={"threads": 2})

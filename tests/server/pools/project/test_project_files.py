@@ -11,6 +11,7 @@ from fedgen.clients.project.private_folder import LOCK, PREFIX, remove_abandoned
 from fedgen.server.pools.project.notes import changed_file_warnings, lost_files_warning, sending_notes
 
 
+@pytest.mark.ci
 def test_the_roots_code_and_named_configuration_travel_with_their_variables(transfer):
     mine = """
         import json, os, pathlib, pkgutil
@@ -41,6 +42,7 @@ def test_the_roots_code_and_named_configuration_travel_with_their_variables(tran
     assert transfer.install() == [[7, "2", ["samples.bin"]], []]
 
 
+@pytest.mark.ci
 def test_files_with_computed_names_travel(transfer):
     mine = "NAME = ''\ndef fit(*_): return f'client_{1}.csv', NAME + '.npy', NAME, f'results/{NAME}.txt', 'index.txt'"
     files = {"mine.py": mine, "client_3.csv": "", "a.npy": "", "set.bin": "", "index.txt": "b.png", "b.png": ""}
@@ -51,6 +53,7 @@ def test_files_with_computed_names_travel(transfer):
     assert "runtime.send" not in snapshot.explain("the GPU is lost")
 
 
+@pytest.mark.ci
 def test_from_a_home_folder_only_imported_code_and_named_files_travel(transfer):
     files = {"mine.py": "def fit(*_): return 'Documents/words.txt', '*.csv'", "Documents/words.txt": ""}
     others = dict.fromkeys([".git/HEAD", "other.py", "taxes.csv", "Documents/diary.txt", "Downloads/tool.py"], "")
@@ -58,6 +61,7 @@ def test_from_a_home_folder_only_imported_code_and_named_files_travel(transfer):
     assert transfer.names(snapshot.files) == set(files)
 
 
+@pytest.mark.ci
 def test_output_folders_exist_and_written_files_other_than_caches_are_named_once(transfer):
     mine = """
         import os, pathlib
@@ -89,7 +93,8 @@ SAVES = """
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["replaced by an older file"])
 @pytest.mark.parametrize("change", ["rewritten", "deleted", "replaced by an older file", "only the output is shared"])
 def test_an_absolute_path_on_a_shared_disk_is_written_where_it_points(transfer, change):
     snapshot = transfer.take({"mine.py": SAVES, "checkpoints/last.txt": "1", "own.yaml": "", "../older": "2"})
@@ -109,14 +114,14 @@ def test_an_absolute_path_on_a_shared_disk_is_written_where_it_points(transfer, 
     assert last.with_name("client.pt").read_text() == "x"
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_newer_checkout_that_lacks_a_file_is_no_shared_disk(transfer):
     mine = {"mine.py": "import pathlib\ndef fit(*_): return pathlib.Path('split.json').read_text()"}
     transfer.take({**mine, "split.json": "[1]"})
     assert transfer.install(on_node=mine) == ["[1]", []]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_library_with_the_name_of_the_users_package_is_no_version_of_it(transfer):
     files = {
         "mine.py": "import tqdm\ndef fit(*_): return tqdm.Options.rate",
@@ -127,6 +132,7 @@ def test_a_library_with_the_name_of_the_users_package_is_no_version_of_it(transf
     assert transfer.install(before=forget) == [2, []]
 
 
+@pytest.mark.ci
 def test_a_changed_configuration_is_named_and_a_longer_log_is_not(transfer):
     snapshot = transfer.take({"mine.py": "def fit(*_): return 'a.yaml', 'b.log'", "a.yaml": "1", "b.log": "1"})
     for name in ("a.yaml", "b.log"):
@@ -135,6 +141,7 @@ def test_a_changed_configuration_is_named_and_a_longer_log_is_not(transfer):
     assert "a.yaml" in warning
 
 
+@pytest.mark.ci
 def test_the_copy_of_a_killed_process_is_removed_without_following_links(tmp_path):
     (tmp_path / "kept").touch()
     code = "from fedgen.clients.project.private_folder import private_folder as folder\n"
@@ -158,6 +165,7 @@ def test_only_abandoned_copies_are_removed(tmp_path, monkeypatch):
     assert {path.parent.name for path in tmp_path.glob(f"*/{LOCK}")} == {f"{PREFIX}notes", f"{PREFIX}link", "other"}
 
 
+@pytest.mark.ci
 def test_unusual_names_and_compiled_modules_travel(transfer):
     mine = """
         NAMES = "alpha=0.5.bin", f"fold={1}.npz", "part_?.npy", "set[0-9].pt", "rate_%.1f.dat", "a.tsv,b.tsv"
@@ -168,6 +176,7 @@ def test_unusual_names_and_compiled_modules_travel(transfer):
     assert transfer.names(snapshot.files) == {"mine.py", *names}
 
 
+@pytest.mark.ci
 def test_a_common_word_sends_no_data_of_other_code(transfer):
     code = {"scripts/mine.py": "def fit(*_): return 'test', 'test.csv', 'data'", "old/test.py": "open('patients.csv')"}
     others = dict.fromkeys([".git/HEAD", "old/patients.csv", "data/records.json"], "")
@@ -176,6 +185,7 @@ def test_a_common_word_sends_no_data_of_other_code(transfer):
     assert transfer.names(snapshot.files) == set(code)
 
 
+@pytest.mark.release
 def test_a_target_in_a_configuration_brings_what_its_imports_name(transfer):
     files = {
         "mine.py": "def fit(*_): return 'run.yaml'",
@@ -189,6 +199,7 @@ def test_a_target_in_a_configuration_brings_what_its_imports_name(transfer):
     assert (transfer.names(snapshot.files), snapshot.environment) == (set(files), {"STORE": "/store"})
 
 
+@pytest.mark.release
 def test_a_folder_with_only_a_placeholder_exists_on_the_node(transfer):
     transfer.take({"mine.py": "import os\ndef fit(*_): return os.listdir('weights')", "weights/.gitkeep": ""})
     assert transfer.install() == [[], []]

@@ -44,6 +44,8 @@ CHANGES = {
 }  # fmt: skip
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["default"])
 @pytest.mark.parametrize("case", CHANGES)
 def test_a_changed_variable_reaches_the_node(transfer, case):
     definition, result, change, expected = CHANGES[case]
@@ -77,6 +79,8 @@ CHOSEN_AT_IMPORT = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["method"])
 @pytest.mark.parametrize("case", CHOSEN_AT_IMPORT)
 def test_a_definition_that_an_option_has_chosen_is_adopted_or_named(transfer, case):
     mine = f"import other\n{dedent(CHOSEN_AT_IMPORT[case])}\ndef fit(*_): return value()"
@@ -85,6 +89,7 @@ def test_a_definition_that_an_option_has_chosen_is_adopted_or_named(transfer, ca
     assert (value, ["mine.Net" in note for note in notes]) == (("refused", [True]) if case == "method" else (2, []))
 
 
+@pytest.mark.release
 def test_a_module_may_be_reloaded_after_a_function_was_deleted(transfer):
     script = """
         import importlib, mine, pathlib
@@ -95,6 +100,7 @@ def test_a_module_may_be_reloaded_after_a_function_was_deleted(transfer):
     assert transfer.install() == [2, []]
 
 
+@pytest.mark.release
 def test_a_variable_may_be_set_before_a_module_that_needs_it_is_imported(transfer):
     files = {
         "other.py": "NAME = None",
@@ -104,6 +110,7 @@ def test_a_variable_may_be_set_before_a_module_that_needs_it_is_imported(transfe
     assert transfer.install() == [[3, "abc"], []]
 
 
+@pytest.mark.release
 def test_a_function_may_be_replaced_in_place_as_autoreload_does(transfer):
     script = """
         import mine, pathlib
@@ -115,6 +122,7 @@ def test_a_function_may_be_replaced_in_place_as_autoreload_does(transfer):
     assert transfer.install() == [2, []]
 
 
+@pytest.mark.release
 def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
     mine = """
         import threading
@@ -138,11 +146,13 @@ def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
     assert sorted(note.removeprefix(NOTE_PREFIX).split()[0] for note in notes) == ["mine.LARGE", "mine.LOCK"]
 
 
+@pytest.mark.release
 def test_a_kept_worker_keeps_what_its_code_has_filled(transfer):
     transfer.take({"mine.py": "SEEN = []\ndef fit(*_):\n    SEEN.append(1)\n    return len(SEEN)"})
     assert transfer.install("[mine.fit(), snapshot.install(), mine.fit()]") == [[1, [], 2], []]
 
 
+@pytest.mark.ci
 def test_arguments_and_the_environment_variables_that_the_code_reads_travel(transfer):
     mine = """
         import os, sys
@@ -181,6 +191,7 @@ SETS_SECRETS = """
 """
 
 
+@pytest.mark.ci
 def test_credentials_stay_behind(transfer):
     snapshot = transfer.take(SECRETS, SETS_SECRETS)
     assert b"SECRET" not in pickle.dumps(snapshot)
@@ -188,6 +199,7 @@ def test_credentials_stay_behind(transfer):
     assert all(fact in explained for fact in ("my_secrets.py", "credential", "runtime.send"))
 
 
+@pytest.mark.ci
 def test_credentials_travel_on_request(transfer):
     names = ["*.py", ".env", "HF_TOKEN", "mine.API_KEY"]
     snapshot = transfer.take(SECRETS, dedent(SETS_SECRETS) + f"tables = {{'runtime': {{'send': {names}}}}}")
@@ -197,6 +209,7 @@ def test_credentials_travel_on_request(transfer):
     assert "mine.OPTIONS['password']" in note
 
 
+@pytest.mark.ci
 def test_only_the_small_files_of_the_project_travel(transfer):
     names = ["configs", "tokenizer", "train.log", ".hidden", "runs", "env", "large.bin", "images"]
     files = {
@@ -221,6 +234,7 @@ def test_only_the_small_files_of_the_project_travel(transfer):
     assert transfer.names(name for name, why in snapshot.left_out.items() if "size" in why) == {"large.bin", "images"}
 
 
+@pytest.mark.ci
 def test_modules_that_are_imported_later_travel_and_hide_the_nodes_own(transfer):
     files = {
         "mine.py": "import package.inner\ndef fit(*_): pass",
@@ -246,12 +260,14 @@ READS_FILES = {
 }
 
 
+@pytest.mark.release
 def test_a_node_with_the_drivers_folder_works_in_it(transfer):
     transfer.take(READS_FILES)
     value, _ = transfer.install("[mine.fit(), os.getcwd(), str(mine.HERE)]", on_node=READS_FILES)
     assert value == [["new", "new"], str(transfer.project), str(transfer.project)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("on_node", [{}, {"config.json": "old"}], ids=["empty", "stale"])
 def test_an_older_folder_on_the_node_only_supplies_the_omitted_files(transfer, on_node):
     transfer.take(READS_FILES)
@@ -260,12 +276,14 @@ def test_an_older_folder_on_the_node_only_supplies_the_omitted_files(transfer, o
     assert transfer.install(expression, {**on_node, ".big": "own"}, before) == [[["new", "new"], "own", "own"], []]
 
 
+@pytest.mark.release
 def test_a_log_that_has_grown_is_still_the_drivers_file(transfer):
     files = {"mine.py": "def fit(*_): return __file__.replace('mine.py', 'log.csv')", "log.csv": "1"}
     transfer.take(files)
     assert transfer.install(on_node={**files, "log.csv": "12"}) == [str(transfer.project / "log.csv"), []]
 
 
+@pytest.mark.release
 def test_a_file_of_the_working_directory_travels_if_the_command_names_it(transfer):
     files = {"src/mine.py": "import sys, pathlib\ndef fit(*_): return pathlib.Path(sys.argv[1]).read_text()"}
     script = "sys.path[0] = os.path.abspath('src'); sys.argv[1:] = ['configs/a.json']"
@@ -274,6 +292,7 @@ def test_a_file_of_the_working_directory_travels_if_the_command_names_it(transfe
     assert transfer.install() == ["sent", []]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("was_run", [False, True])
 def test_an_edited_module_is_named_unless_its_imported_source_is_known(transfer, was_run):
     script = f"""
@@ -288,12 +307,14 @@ def test_an_edited_module_is_named_unless_its_imported_source_is_known(transfer,
     assert was_run or "mine.py" in notes[0]
 
 
+@pytest.mark.ci
 def test_a_module_that_exits_is_named(transfer):
     transfer.take({"mine.py": "import os, sys\n'NODE' in os.environ and sys.exit(2)\ndef fit(*_): pass"})
     value, (message,) = transfer.install()
     assert (value, "mine.py" in message) == ("refused", True)
 
 
+@pytest.mark.release
 def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
     files = {"mine.py": "def fit(*_): pass", "runs/a/resolved.toml": "", "runs/a/model.safetensors": "new", ".p": "[]"}
     tables = {"model": {"weights": "runs/a"}, "data": {"partition": {"name": "file", "path": ".p"}}}
@@ -303,6 +324,7 @@ def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
     assert transfer.install(expression, {"runs/a/model.safetensors": "old"}, before) == [["new", "[]"], []]
 
 
+@pytest.mark.ci
 def test_the_classes_of_start_weights_reach_the_node(transfer):
     files = {"runs/a/resolved.toml": "", "runs/a/model.safetensors": "", "runs/a/preparation.json": "classes"}
     transfer.take({"mine.py": "def fit(*_): pass", **files}, "tables = {'model': {'weights': 'runs/a'}}")
@@ -310,6 +332,7 @@ def test_the_classes_of_start_weights_reach_the_node(transfer):
     assert transfer.install(expression, {}, "from fedgen.data.archive import weights_file") == ["classes", []]
 
 
+@pytest.mark.release
 def test_the_graph_file_reaches_the_ranks_of_the_collective_transport(transfer):
     tables = {
         "data": {"clients": 3},
@@ -328,6 +351,7 @@ def test_a_built_in_experiment_sends_no_files(tmp_path):
     assert (snapshot.files, snapshot.variables, snapshot.environment) == ({}, [], {})
 
 
+@pytest.mark.release
 def test_installed_modules_and_fedgen_itself_are_not_sent(transfer):
     snapshot = transfer.take({"mine.py": "import numpy, torch, fedgen\ndef fit(*_): return numpy, torch, fedgen"})
     assert [*snapshot.modules] == ["mine"]

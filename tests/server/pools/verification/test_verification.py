@@ -133,6 +133,7 @@ def compare(federation, mine, machine="", **variables):
     return Verification(federation, Interrupt()).compare(try_there, ProjectSnapshot(unused=("patches",)))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["loss", "fit", "counts_first", "own_loader", "listed", "trains_a_copy"])
 def test_only_another_computation_is_refused(build, mine, name):
     assert compare(build(name), mine) == ""
@@ -159,18 +160,20 @@ def test_a_difference_counts_from_the_tolerance_and_twice_the_spread(machine, sp
     assert find_differences(trial(1, "same"), trial(1 - difference, machine)) == (["loss"] if differs else [])
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_loss_that_differs_by_half_a_percent_is_refused_but_one_that_differs_by_rounding_is_not(build, mine):
     assert compare(build("loss"), mine, SCALE=1.0005) == ""
     with pytest.raises(WorkerDiffers, match="its loss differs"):
         compare(build("loss"), mine, SCALE=1.005)
 
 
+@pytest.mark.release
 def test_an_error_only_on_the_worker_is_named_with_its_line(build, mine):
     with pytest.raises(WorkerDiffers, match=r"TypeError at verified\.py:"):
         compare(build("fit"), mine, SCALE=None)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "machine"), [("unseeded", ""), ("fit", "other"), ("loss", "other")])
 def test_other_random_numbers_are_accepted_but_hide_no_large_difference(build, mine, name, machine):
     attempt = partial(compare, build(name), mine, machine, DRAWS=len(machine))
@@ -179,14 +182,14 @@ def test_other_random_numbers_are_accepted_but_hide_no_large_difference(build, m
         attempt(SCALE=0.01)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_trial_says_what_it_could_not_compare(build, mine):
     assert re.match("not compared.*training.evaluate", compare(build("fit", evaluate="verified:evaluate"), mine))
     assert re.match(r"not compared.*training.fit from verified.py:\d", compare(build("adds_noise"), mine))
     assert re.match("not compared.*the training", compare(build("idle"), mine))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_on_another_machine_the_draws_from_a_seed_of_the_users_only_warn(build, mine):
     assert isinstance(compare(build("seeded"), mine, "other", DRAWS=5), WarningNote)
     for machine, variables in (("", {"DRAWS": 5}), ("other", {"SCALE": 0.01})):
@@ -194,7 +197,7 @@ def test_on_another_machine_the_draws_from_a_seed_of_the_users_only_warn(build, 
             compare(build("seeded"), mine, machine, **variables)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_logging_works_after_a_trial_as_before(build, isolation, monkeypatch):
     federation = build("logs")
     monkeypatch.setattr(logging.root, "handlers", [])
@@ -203,6 +206,7 @@ def test_logging_works_after_a_trial_as_before(build, isolation, monkeypatch):
     assert logging.root.isEnabledFor(logging.WARNING)
 
 
+@pytest.mark.ci
 def test_a_trial_changes_nothing(build, mine, isolation, tmp_path):
     federation = build("stateful")
     states = mine.GENERATOR.bit_generator.state, torch.get_rng_state().tolist()
@@ -218,6 +222,8 @@ def test_a_trial_changes_nothing(build, mine, isolation, tmp_path):
     assert "shared memory" in try_here(federation, TrialRequest()).given_up
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize(("name", "effect"), [("saves", "file"), ("writes", "file"), ("connects", "connection")])
 def test_a_trial_is_given_up_before_an_effect(build, mine, isolation, name, effect, tmp_path):
     (tmp_path / "model.pt").write_text("kept")
@@ -258,7 +264,7 @@ except ValueError:
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_of_a_study_waits_for_the_verdict_on_the_same_code_and_a_refusal_is_not_shared(tmp_path):
     assert forked.python(SHARING, tmp_path).stdout.split() == ["first", "0", "own"]
 
@@ -282,7 +288,7 @@ CALLS = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("call", CALLS)
 def test_a_spawned_process_without_a_patch_is_refused_and_the_remedy_works(call, tmp_path):
     patches = "import functools, torch.nn.functional as F\n"

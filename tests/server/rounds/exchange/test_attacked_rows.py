@@ -9,6 +9,7 @@ from fedgen.rows import LocalRows, norms_far_below
 from fedgen.server.rounds.exchange import attacked_rows
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["trimmed_mean", "auto"])
 def test_the_attack_is_computed_once_and_the_hash_is_that_of_lazy_rows(tiny, tmp_path, monkeypatch, rule):
     first_columns, original = [], Along.__call__

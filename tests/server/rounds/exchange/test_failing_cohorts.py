@@ -16,6 +16,7 @@ def failing_for(clients):
     return fit
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("federation", [{"cohort": 1}, {"cohort": "auto", "buffer": 1, "concurrency": 5}])
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_round_whose_only_client_fails_is_skipped(federation, tiny, run_in):
@@ -26,6 +27,7 @@ def test_a_round_whose_only_client_fails_is_skipped(federation, tiny, run_in):
     assert result.state == "degraded"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("rounds", "last_round"), [(3, 2), (100, 19)])
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_run_in_which_every_client_fails_still_fails(rounds, last_round, tiny, run_in):

@@ -21,6 +21,7 @@ def draws(seed: int, *shape: int) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.ci
 @given(n=st.integers(2, 6), d=st.integers(1, 90), width=st.sampled_from([1, 7, 64]), seed=st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
 def test_distance_and_cosine_in_slices_are_those_of_whole_rows(n: int, d: int, width: int, seed: int) -> None:
@@ -54,6 +55,7 @@ def run_experiment(folder: Path, clients: int = 3, **aggregation: object) -> Res
     return run(experiment, folder)
 
 
+@pytest.mark.ci
 def test_sums_of_blocks_give_the_same_result_as_rows(tmp_path: Path) -> None:
     """A trimmed mean that trims nothing is the mean, but sees rows."""
     summed = run_experiment(tmp_path / "sums", rule="mean").records
@@ -66,10 +68,12 @@ def test_sums_of_blocks_give_the_same_result_as_rows(tmp_path: Path) -> None:
     assert (after[DISTANCE] or 0) > 0.5
 
 
+@pytest.mark.ci
 def test_a_federation_without_byzantine_clients_is_not_compared(tmp_path: Path) -> None:
     assert not any(record.aggregation for record in run_experiment(tmp_path / "run", clients=0, rule="median").records)
 
 
+@pytest.mark.ci
 def test_peers_that_merge_at_once_give_the_same_result_as_one_after_another(tmp_path: Path) -> None:
     """In gossip: the mean over the honest peers of what their inboxes show."""
 
@@ -89,6 +93,7 @@ def test_peers_that_merge_at_once_give_the_same_result_as_one_after_another(tmp_
         assert ((one.aggregation[DISTANCE] or 0) > 0.05) == (one.round > 0)
 
 
+@pytest.mark.ci
 def test_the_report_and_the_comparison_show_the_distance_to_the_honest_mean(tmp_path: Path) -> None:
     result = run_experiment(tmp_path / "run", rule="median", f=3)
     (found,) = read_runs([result.folder])

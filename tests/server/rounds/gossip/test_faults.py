@@ -23,6 +23,7 @@ def states(result: Result) -> torch.Tensor:
     return loaded[0].state["model"]
 
 
+@pytest.mark.ci
 def test_a_late_model_counts_in_the_next_round(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     """With a rate of next to 0 peers only mix. All messages are late: in round 0 nobody hears anybody, and in round 1
     each peer hears what its neighbours sent in round 0."""
@@ -42,6 +43,7 @@ def test_a_late_model_counts_in_the_next_round(tiny: Callable[..., Experiment], 
     torch.testing.assert_close(found[2], own @ found[1] + heard @ start, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_late_messages_survive_a_stop(
     rule: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -52,7 +54,7 @@ def test_late_messages_survive_a_stop(
     assert resume(parts.folder, rounds=6).sha256 == whole.sha256
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_late_messages_are_merged_unlike_lost_ones(
     clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -68,6 +70,7 @@ def test_late_messages_are_merged_unlike_lost_ones(
     assert merged["late"] > 1.2 * merged["loss"]
 
 
+@pytest.mark.ci
 def test_the_server_counts_late_and_lost_updates_separately(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -83,7 +86,7 @@ def test_the_server_counts_late_and_lost_updates_separately(
     assert min(counts["loss"][1], counts["late"][0]) > 40
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     """Until then they neither train nor hear anybody."""

@@ -135,6 +135,28 @@ def federation_with_rule(name: str) -> Federation:
     return Federation(gossip_experiment(aggregation=section, gossip={"topology": topology}))
 
 
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "cge",
+        "dnc",
+        "flag",
+        "foolsgold",
+        "mda",
+        "meamed",
+        "mean",
+        "median",
+        "monna",
+        "multi_krum",
+        "normalised_mean",
+        "phocas",
+        "robust_lr",
+        "sign_majority",
+        "smea",
+        "trimmed_mean",
+        "delta_sum median",
+    ]
+)
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_merges_like_the_per_receiver_reference(rule: str) -> None:
     federation = federation_with_rule(rule)
@@ -150,6 +172,7 @@ def federation_on_graph(mixing: str, topology: str) -> Federation:
     return Federation(gossip_experiment(gossip={"topology": topology, "mixing": mixing, "protocol": "push_pull"}))
 
 
+@pytest.mark.ci
 @given(
     seed=st.integers(0, 1000),
     topology=st.sampled_from(["ring", "star", "scale_free", "complete", "epidemic", "exponential"]),
@@ -169,6 +192,7 @@ def test_the_sparse_product_is_the_mean_of_every_inbox(
     torch.testing.assert_close(merge_in_blocks(federation, own, sent, counts, blocks), expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_a_message_is_refused_by_its_distance_from_the_receiver() -> None:
     """A large model is admitted if it is near the receiver's, so the cheap bound from the norms rejects nothing."""
     federation = Federation(gossip_experiment(aggregation={"norm_limit": 3.0}, gossip={"topology": "ring"}))
@@ -195,7 +219,6 @@ def load_peer_states(result: Result) -> Tensors:
     return loaded[0].state
 
 
-@pytest.mark.quick
 def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Result]) -> None:
     experiment = gossip_experiment(training={"optimizer": {"name": "sgd", "lr": 1e-30}})
     federation = Federation(experiment)
@@ -210,6 +233,7 @@ def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Res
     assert record["clients"] == {"admitted": PEERS, "rejected": 0, "failed": 0, "late": 0, "lost": 0}
 
 
+@pytest.mark.ci
 def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     attackers = [0, 5]
     experiment = gossip_experiment(byzantine={"attack": "sign_flip", "clients": attackers})
@@ -229,6 +253,7 @@ def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     ) == pytest.approx(float(spread), rel=1e-5)
 
 
+@pytest.mark.ci
 def test_the_result_is_the_mean_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     from safetensors.torch import load_file
 
@@ -239,6 +264,7 @@ def test_the_result_is_the_mean_of_the_honest_peers(run_in: Callable[..., Result
         torch.testing.assert_close(tensor, expected[name])
 
 
+@pytest.mark.ci
 def test_attacks_change_the_model_that_is_sent(run_in: Callable[..., Result]) -> None:
     """The attack "zeros" sends a model of zeros rather than an update of zeros, and the attacker keeps its model."""
     untrained = gossip_experiment(
@@ -269,8 +295,22 @@ def hash_of_run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str,
     return measure
 
 
-@pytest.mark.slow
-@pytest.mark.short(rule="median")
+@pytest.mark.ci
+@pytest.mark.release(
+    unless=[
+        "mean-alie",
+        "median-backdoor",
+        "median-dba",
+        "median-drift",
+        "median-fang_trimmed_mean",
+        "median-garbage",
+        "median-ipm",
+        "median-min_max",
+        "median-neurotoxin",
+        "median-scaling",
+        "median-uniform",
+    ]
+)
 @pytest.mark.parametrize("attack", [name for name in registry.members("attack") if name != "none"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_every_attack_changes_the_models_on_a_graph(
@@ -280,6 +320,7 @@ def test_every_attack_changes_the_models_on_a_graph(
     assert hash_of_run(attack, rule, norm) != hash_of_run("none", rule, norm)
 
 
+@pytest.mark.ci
 def test_garbage_gets_only_its_sender_rejected(run_in: Callable[..., Result]) -> None:
     result = run_in(gossip_experiment(byzantine={"attack": "garbage", "clients": [2]}))
     assert result.state == "completed"
@@ -303,6 +344,7 @@ class Fragile(torch.nn.Module):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("tolerating_exceptions")
 def test_a_peer_that_fails_is_silent_and_still_receives(
     run_in: Callable[..., Result], user_module: Callable[[str, str], Path]
@@ -329,6 +371,7 @@ def test_a_peer_that_fails_is_silent_and_still_receives(
     assert (models[failing_peer] - models.mean(0)).norm() < (first - models.mean(0)).norm()
 
 
+@pytest.mark.ci
 def test_all_peers_failing_fails_the_run(
     run_in: Callable[..., Result], user_module: Callable[[str, str], Path]
 ) -> None:
@@ -340,7 +383,6 @@ def test_all_peers_failing_fails_the_run(
 # Losses and churn.
 
 
-@pytest.mark.quick
 def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
     result = run_in(gossip_experiment(federation={"rounds": 12}, faults={"loss": 0.5}))
     messages = [record["messages"] for record in read_lines(result.folder / "metrics.jsonl")]
@@ -348,6 +390,7 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
     assert len(set(messages)) > 1
 
 
+@pytest.mark.ci
 @given(seed=st.integers(0, 100), away=st.integers(1, 5), first=st.integers(0, 5))
 @settings(max_examples=100)
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
@@ -361,7 +404,7 @@ def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away:
         assert not gone[round + away, peer]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path: Path) -> None:
     no_learning = {"optimizer": {"name": "sgd", "lr": 1e-30}, "steps": 1}
     churning = {"churn": 0.1, "away": 3, "loss": 0.999999}
@@ -388,6 +431,7 @@ def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path:
 # Defaults and errors.
 
 
+@pytest.mark.ci
 def test_defaults_depend_on_the_mode() -> None:
     peers = Federation(gossip_experiment()).experiment
     star = Federation(Experiment(data={"clients": 12})).experiment
@@ -396,6 +440,7 @@ def test_defaults_depend_on_the_mode() -> None:
     assert peers.cohort_size == PEERS
 
 
+@pytest.mark.ci
 def test_seed_agreement_gives_all_peers_the_same_initial_model() -> None:
     from fedgen.server.rounds.gossip.loop import Gossip
 
@@ -452,6 +497,7 @@ def test_invalid_gossip_settings_are_refused_before_anything_is_written(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.ci
 def test_rounds_in_which_nobody_merges_are_skipped_and_degrade(tmp_path: Path) -> None:
     """Nearly all messages are lost."""
     result = run(gossip_experiment(aggregation={"rule": "median", "f": 1}, faults={"loss": 0.95}), tmp_path / "run")
@@ -490,6 +536,7 @@ class SampleCounter(MethodWrapper):
         return {**state, "samples": inbox.aggregate.expand_as(state["samples"])}
 
 
+@pytest.mark.ci
 def test_sums_are_flooded_to_all_peers(registered: Callable[..., Any], run_in: Callable[..., Result]) -> None:
     registered("wrapper", "counting")(dataclass(frozen=True, kw_only=True)(SampleCounter))
     experiment = gossip_experiment(training={**BASE["training"], "wrappers": ["counting"]})

@@ -74,11 +74,13 @@ def hashes(result: Result) -> tuple[str, str | None]:
     return result.sha256, result.client_sha256
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("phase", ["train", pytest.param("merge", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("clock", ["rounds", pytest.param("events", marks=pytest.mark.slow)])
+@pytest.mark.ci
+@pytest.mark.release(unless=["events-merge"])
+@pytest.mark.parametrize("phase", ["train", "merge"])
+@pytest.mark.parametrize("clock", ["rounds", "events"])
+@pytest.mark.needs("ray")
 def test_a_worker_killed_inside_a_round_does_not_change_the_hash(
-    clock: str, phase: str, cluster: None, tmp_path: Path, user_module: Callable[[str, str], Path]
+    clock: str, phase: str, tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
     user_module(f"deadly_{clock}_{phase}", DEADLY.format(folder=str(tmp_path)))
     own = {
@@ -97,10 +99,9 @@ def test_a_worker_killed_inside_a_round_does_not_change_the_hash(
     assert "its blocks are computed again" in retry["reason"]
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.ray)])
+@pytest.mark.release
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.needs("ray"))])
 @pytest.mark.parametrize("clock", CLOCKS)
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_killed_driver_resumes_to_the_same_hash(clock: str, workers: int, tmp_path: Path) -> None:
     """kill -9 between two checkpoints of a serial run, gone on with in this process or on two workers."""
     runtime: dict[str, Any] = {"backend": "serial"}

@@ -5,16 +5,15 @@ import pytest
 from fedgen import run
 
 
+@pytest.mark.release(unless=["tables2"])
 @pytest.mark.parametrize(
     "tables",
     [
         {"byzantine": {"clients": 1, "attack": "sign_flip"}},
         {"training": {"method": "spsa", "steps": None}},
-        pytest.param(
-            {"gossip": {"clock": "events"}, "virtual_time": {"training_ticks": [1, 1]}}, marks=pytest.mark.extra
-        ),
-        pytest.param({"runtime": {"backend": "processes", "workers": 2}}, marks=pytest.mark.extra),
-        pytest.param({"runtime": {"backend": "ray", "workers": 2}}, marks=pytest.mark.ray),
+        pytest.param({"gossip": {"clock": "events"}, "virtual_time": {"training_ticks": [1, 1]}}, marks=pytest.mark.ci),
+        pytest.param({"runtime": {"backend": "processes", "workers": 2}}, marks=pytest.mark.ci),
+        pytest.param({"runtime": {"backend": "ray", "workers": 2}}, marks=pytest.mark.needs("ray")),
     ],
 )
 def test_the_curve_has_the_scores_of_the_saved_models(tiny, tmp_path, tables):

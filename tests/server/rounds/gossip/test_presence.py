@@ -44,6 +44,8 @@ def assert_covers(result, members):
     torch.testing.assert_close(torch.nn.utils.parameters_to_vector(result.model().parameters()), models.mean(0))
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @on_both_clocks
 @pytest.mark.parametrize("window", [(0, 3), (50, 60)], ids=["left", "never online"])
 def test_metrics_and_the_saved_model_cover_the_members(clock, window, ring, run_in, tmp_path):
@@ -51,12 +53,14 @@ def test_metrics_and_the_saved_model_cover_the_members(clock, window, ring, run_
     assert_covers(result, [0, 1, 2, 3, 4])
 
 
+@pytest.mark.ci
 def test_without_members_the_last_ones_count(ring, run_in):
     result = run_in(ring.replace(faults={"churn": 0.9999, "churn_rounds": [3, 3], "newcomers": [50]}))
     assert result.records[-1].clients.admitted == 0
     assert_covers(result, [0, 1, 2, 3, 4])
 
 
+@pytest.mark.ci
 def test_if_nobody_completes_a_round_the_initial_model_is_saved(ring, run_in):
     result = run_in(ring.replace(virtual_time={"step_s": 2, "deadline_s": 1}))
     saved = torch.nn.utils.parameters_to_vector(result.model().parameters())
@@ -64,12 +68,14 @@ def test_if_nobody_completes_a_round_the_initial_model_is_saved(ring, run_in):
     assert (result.state, result.records[-1].members) == ("degraded", 0)
 
 
+@pytest.mark.ci
 def test_spsa_counts_newcomers_once_they_have_joined(ring, run_in):
     tables = {"training": {"method": "spsa", "steps": None}, "gossip": {"seed_agreement": False}}
     result = run_in(ring.replace(**tables, faults={"newcomers": [2]}))
     assert [record.members for record in result.records] == [5, 5, 6, 6, 6, 6]
 
 
+@pytest.mark.ci
 @on_both_clocks
 def test_a_device_that_comes_online_pulls_a_model_as_a_newcomer_does(clock, ring, run_in, tmp_path):
     experiment = ring.replace(**clock)
@@ -81,6 +87,7 @@ def test_a_device_that_comes_online_pulls_a_model_as_a_newcomer_does(clock, ring
     assert joining.up - after.up == joining.down - after.down == MODEL_BYTES
 
 
+@pytest.mark.ci
 @on_both_clocks
 def test_a_run_in_which_no_message_arrives_is_degraded(clock, ring, run_in):
     result = run_in(ring.replace(**clock, faults={"loss": 0.99999}))
@@ -101,6 +108,8 @@ def fit_with_exception(model, loader, context):
     fit_with_nan(model, loader, context)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["training0-rounds"])
 @on_both_clocks
 @pytest.mark.parametrize("training", [{}, {"compression": "qsgd", "wrappers": ["worker_momentum"]}])
 @pytest.mark.usefixtures("tolerating_exceptions")
@@ -114,6 +123,7 @@ def test_a_peer_whose_step_is_not_finite_keeps_its_model_as_after_an_exception(c
     assert "peer 3" in diverged.message
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("link", ["uplink_mbps", "downlink_mbps"])
 def test_slow_links_are_used_fully_and_their_queues_stay_short(link, ring, run_in):
     four_ticks_per_model = MODEL_BYTES * 8 / 1e6 / 4
@@ -125,12 +135,14 @@ def test_slow_links_are_used_fully_and_their_queues_stay_short(link, ring, run_i
     assert len(state_of(result).loop_state["deliveries"]) == 12
 
 
+@pytest.mark.ci
 def test_asynchronous_peers_merge_the_messages_of_earlier_graphs(ring, run_in):
     gossip = {"clock": "events", "topology": {"name": "epidemic", "fanout": 2}}
     result = run_in(ring.replace(data={"clients": 30}, gossip=gossip, federation={"rounds": 16, "evaluate_every": 16}))
     assert sum(record.messages for record in result.records) >= 0.9 * 60
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("server", [{}, {"buffer": 4}])
 def test_a_server_fills_its_cohort_with_present_clients(server, tiny, run_in):
     faults = {"newcomers": [50] * 7, "churn": 0.9999, "churn_rounds": [2, 2], "away": 1}
@@ -138,6 +150,7 @@ def test_a_server_fills_its_cohort_with_present_clients(server, tiny, run_in):
     assert [record.clients.admitted for record in result.records] == [4, 4, 0, 4]
 
 
+@pytest.mark.ci
 @on_both_clocks
 def test_a_checkpoint_without_presence_and_weights_resumes_alike(clock, ring, run_in):
     experiment = ring.replace(**clock).replace(

@@ -54,6 +54,7 @@ def honest_source(federation: Federation, state: Tensors, round: int, peer: int)
     return int((state["model"] == taken).all(1).nonzero())
 
 
+@pytest.mark.ci
 def test_only_returning_peers_pull_a_model() -> None:
     federation = leaving()
     round, back = some_return(federation)
@@ -68,6 +69,7 @@ def test_only_returning_peers_pull_a_model() -> None:
     assert pulled(federation, state, 0) is state
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("attack", "told"),
     [
@@ -86,6 +88,7 @@ def test_an_attacker_answers_with_its_attacked_model(attack: Any, told: Any) -> 
     torch.testing.assert_close(after, own if told is None else told(state["model"][attacker]))
 
 
+@pytest.mark.ci
 def test_an_answer_that_cannot_be_read_changes_nothing() -> None:
     honest = leaving()
     round, (peer, *_) = some_return(honest)
@@ -96,6 +99,7 @@ def test_an_answer_that_cannot_be_read_changes_nothing() -> None:
     assert torch.equal(after, state["model"][peer])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", ["ipm", "alie", "min_max"])
 def test_omniscient_attacks_send_a_finite_forged_model_to_a_returning_peer(attack: str) -> None:
     honest = leaving()
@@ -107,6 +111,7 @@ def test_omniscient_attacks_send_a_finite_forged_model_to_a_returning_peer(attac
     assert not (state["model"] == after).all(1).any()
 
 
+@pytest.mark.ci
 def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighbours() -> None:
     experiment = leaving(attack={"name": "sign_flip", "scale": 1e3}, clients=2).experiment
     federation = Federation(experiment.replace(gossip={"topology": "complete"}, aggregation={"rule": "median", "f": 2}))
@@ -118,6 +123,7 @@ def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighb
         assert set(after.unique().tolist()) <= ({1.0} if stayed.sum() >= 5 else {0.0, 1.0})
 
 
+@pytest.mark.ci
 def test_each_peer_asks_as_many_neighbours_as_its_own_degree_needs():
     edges = [[0, peer] for peer in range(1, 10)] + [[10, 1], [11, 1], [11, 2], [11, 3]]
     tables = {"gossip": {"topology": {"name": "file", "edges": edges}}, "aggregation": {"rule": "median"}}

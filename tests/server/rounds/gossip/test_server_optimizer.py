@@ -10,7 +10,7 @@ MOMENTUM = {"name": "sgd", "momentum": 0.9}
 COMPLETE = {"topology": "complete", "mixing": "average", "seed_agreement": True}
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "optimizer", [MOMENTUM, {"name": "adam", "lr": 0.01}, {"name": "sgd", "lr": 0.5, "weight_decay": 0.01}], ids=str
 )
@@ -22,7 +22,7 @@ def test_a_complete_graph_equals_a_server(optimizer, tiny, run_in):
     torch.testing.assert_close(gossip.model(client=1).state_dict(), star.model().state_dict(), atol=1e-5, rtol=0)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [{"training": {"compression": "qsgd"}}, {"aggregation": {"wrappers": ["delta_sum"]}}, {"faults": {"churn": 0.3}}],
@@ -36,7 +36,7 @@ def test_an_optimiser_near_the_default_gives_the_default_result(tables, tiny, ru
     torch.testing.assert_close(run("near", server_optimizer={"momentum": 1e-9}), run("default"), atol=1e-5, rtol=0)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("optimizer", "clock", "is_corrected", "is_warned"),
     [
@@ -57,7 +57,7 @@ def test_stored_and_asynchronous_runs_get_a_warning(
     assert any("federation.server_optimizer" in warning for warning in result.warnings) == is_warned
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("optimizer", "step", "is_warned"), [(MOMENTUM, "auto", True), (MOMENTUM, 0.1, False), ("adam", "auto", False)]
 )

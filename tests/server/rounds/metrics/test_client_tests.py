@@ -33,6 +33,7 @@ def accuracy(federation: Federation, model: torch.Tensor, client: int) -> float:
     return float(federation.method.evaluate({"model": model}, x, y)["accuracy"].mean())
 
 
+@pytest.mark.ci
 def test_every_client_holds_out_a_fraction_of_its_samples(tiny: Callable[..., Experiment]) -> None:
     data = {"clients": 300, "partition": "dirichlet"}
     whole, parted = Federation(tiny(data=data)), Federation(tiny(data={**data, "client_test": 0.3}))
@@ -55,6 +56,7 @@ def test_what_cannot_be_held_out_is_refused(tiny: Callable[..., Experiment]) -> 
         tiny(federation={"finetune_steps": 3})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_clients_are_evaluated_with_the_model_that_they_use(
     mode: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
@@ -87,6 +89,7 @@ def test_clients_are_evaluated_with_the_model_that_they_use(
     assert len(curves["Byzantine"]) == 2
 
 
+@pytest.mark.ci
 def test_absent_clients_are_not_plotted_as_byzantine(tiny, run_in):
     faults = {"churn": 0.3, "away": 5}
     experiment = tiny(data=HELD, federation={"rounds": 2}, byzantine=ATTACKED, faults=faults, tracking={"report": True})
@@ -96,6 +99,7 @@ def test_absent_clients_are_not_plotted_as_byzantine(tiny, run_in):
     assert sizes == {"honest": 10 - absent, "Byzantine": 2, "absent": absent}
 
 
+@pytest.mark.ci
 def test_metrics_that_some_clients_lack_say_how_many_were_evaluated(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -128,6 +132,7 @@ def test_metrics_that_some_clients_lack_say_how_many_were_evaluated(
     assert not [name for name in shown if name.endswith("judged")]
 
 
+@pytest.mark.ci
 def test_finetuned_clients_are_evaluated_and_the_run_is_the_same(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -145,11 +150,12 @@ def test_finetuned_clients_are_evaluated_and_the_run_is_the_same(
     assert losses[1] < losses[0]  # type: ignore[operator]
 
 
-@pytest.mark.slow
-@pytest.mark.short(mode="star")
+@pytest.mark.ci
+@pytest.mark.release(unless=["star"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
+@pytest.mark.needs("ray")
 def test_clients_are_evaluated_alike_by_any_number_of_workers(
-    mode: str, cluster: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+    mode: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     experiment = tiny(data={"clients": 60, "client_test": 0.3}, federation={"mode": mode}, training={"block": 7})
     runtimes: list[dict[str, Any]] = [{"backend": "serial"}, {"backend": "ray", "workers": 2}]

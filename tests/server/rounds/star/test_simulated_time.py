@@ -46,6 +46,7 @@ def order_in(federation: Federation, round: int) -> list[int]:
     return [int(each) for each in federation.streams.words("cohort", round, torch.arange(12), 1)[:, 0].argsort()]
 
 
+@pytest.mark.ci
 def test_a_round_takes_its_steps_and_its_bytes_and_the_clock_changes_no_model(tiny: Tiny, run_in: Run) -> None:
     time = {"step_s": 0.5, "uplink_mbps": 0.01, "downlink_mbps": 0.1, "latency_s": 0.25}
     plain = tiny(training={"steps": None, "epochs": 2})
@@ -57,6 +58,7 @@ def test_a_round_takes_its_steps_and_its_bytes_and_the_clock_changes_no_model(ti
     assert times(sparse)[0] == pytest.approx(sparse.records[0].bytes.up / 4 * 8 / 1e4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("more", "deadline"), [(0.5, None), (0.0, 1.5), (0.5, 1.2)])
 def test_the_first_updates_before_the_deadline_count(
     more: float, deadline: float | None, tiny: Tiny, run_in: Run, tmp_path: Path
@@ -73,6 +75,7 @@ def test_the_first_updates_before_the_deadline_count(
     assert any(record.clients.late for record in result.records)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_a_round_in_which_nobody_meets_the_deadline_is_skipped(rule: str, tiny: Tiny, run_in: Run) -> None:
     tables = {"aggregation": {"rule": rule, "f": 1}, "byzantine": {"attack": "alie", "clients": 1}}
@@ -83,12 +86,14 @@ def test_a_round_in_which_nobody_meets_the_deadline_is_skipped(rule: str, tiny: 
     ]
 
 
+@pytest.mark.ci
 def test_clients_drop_out_with_their_probability(tiny: Tiny, run_in: Run) -> None:
     records = run_in(tiny(faults={"dropout": 0.25}, federation={"cohort": 12, "rounds": 30})).records
     assert sum(record.clients.lost for record in records) / 360 == pytest.approx(0.25, abs=0.06)
     assert all(record.bytes.up == 2600 * (12 - record.clients.lost) for record in records)
 
 
+@pytest.mark.ci
 def test_the_server_waits_for_clients_that_are_online(tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
     trace = tmp_path / "trace.csv"
     trace.write_text("client,step_s,online_from_s,online_until_s\n0,2,5,10\n1,2,5,8\n2,3,20,30\n")
@@ -101,6 +106,7 @@ def test_the_server_waits_for_clients_that_are_online(tiny: Tiny, run_in: Run, t
         resume(tmp_path / "run", rounds=5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tables", [{}, {"aggregation": {"rule": "median"}, "training": {"method": "scaffold"}}])
 def test_equal_speeds_and_a_full_buffer_give_the_synchronous_result(tables: Any, tiny: Tiny, run_in: Run) -> None:
     experiment = tiny(virtual_time={"step_s": 0.1}, **tables).replace(federation={"rounds": 5})
@@ -110,6 +116,7 @@ def test_equal_speeds_and_a_full_buffer_give_the_synchronous_result(tables: Any,
     assert times(buffered) == times(synchronous)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [1, 3])
 def test_the_buffer_takes_updates_in_the_order_of_their_arrival(
     size: int, tiny: Tiny, run_in: Run, tmp_path: Path
@@ -140,6 +147,7 @@ def test_the_buffer_takes_updates_in_the_order_of_their_arrival(
     assert versions == {began for _, began in working.values()}
 
 
+@pytest.mark.ci
 def test_max_staleness_aborts_slow_clients(tiny: Tiny, run_in: Run) -> None:
     server = {"buffer": 1, "concurrency": 6, "rounds": 12, "max_staleness": 2}
     records = run_in(tiny(federation=server, virtual_time=SPEEDS)).records
@@ -157,6 +165,7 @@ def test_stale_statistics_and_local_tensors_keep_their_values() -> None:
     assert rows.tolist() == [[1, 0, -2, -2]]
 
 
+@pytest.mark.ci
 def test_a_buffer_of_one_gives_every_worker_a_client(tiny: Tiny, run_in: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     calls, original = [], ProcessPool.map
 
@@ -171,6 +180,7 @@ def test_a_buffer_of_one_gives_every_worker_a_client(tiny: Tiny, run_in: Run, mo
     assert sum(calls) < 16 + 10
 
 
+@pytest.mark.ci
 def test_a_gossip_round_waits_for_its_slowest_message(tiny: Tiny, run_in: Run) -> None:
     experiment = tiny(virtual_time={**SPEEDS, "downlink_mbps": 0.1}, **GOSSIP)
     devices = Federation(experiment).devices
@@ -184,6 +194,7 @@ def test_a_gossip_round_waits_for_its_slowest_message(tiny: Tiny, run_in: Run) -
     assert (record.simulated_s, record.clients.late, record.messages) == (2, (~trains).sum(), arrivals)
 
 
+@pytest.mark.ci
 def test_flooding_waits_for_every_hop(tiny: Tiny, run_in: Run) -> None:
     training = {"method": "spsa", "steps": None, "optimizer": {"lr": 0.01}}
     experiment = tiny(training=training, virtual_time={"step_s": 2, "latency_s": 0.25}, **GOSSIP)
@@ -193,6 +204,7 @@ def test_flooding_waits_for_every_hop(tiny: Tiny, run_in: Run) -> None:
     assert times(run_in(experiment.replace(virtual_time={"deadline_s": 1.0}), "too slow")) == [1, 2]
 
 
+@pytest.mark.release
 def test_seconds_become_ticks_in_asynchronous_gossip(tiny: Tiny, run_in: Run) -> None:
     events = tiny(federation={"mode": "gossip", "rounds": 10}, gossip={"topology": "ring", "clock": "events"})
     in_ticks = run_in(events.replace(virtual_time={"training_ticks": [3, 3], "delay": [2, 2]}), "ticks")
@@ -227,6 +239,7 @@ def test_unsupported_settings_are_refused_with_the_reason(tables: dict[str, Any]
         check_federation(tiny(**tables))
 
 
+@pytest.mark.ci
 def test_dp_sgd_is_calibrated_for_a_client_that_is_always_first(tiny: Tiny, run_in: Run) -> None:
     privacy = {"epsilon": 4.0, "unit": "sample", "noise": "repeatable"}
     experiment = tiny(privacy=privacy, federation={"buffer": 2, "concurrency": 12, "rounds": 6}, virtual_time=SPEEDS)
@@ -237,6 +250,7 @@ def test_dp_sgd_is_calibrated_for_a_client_that_is_always_first(tiny: Tiny, run_
     assert 0 < result.privacy["epsilon"]["sample"] <= 4.0001
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "parameters",
     [{}, {"mode": "code", "target": [*range(10, 110, 10)]}, {"prototypes": 3, "minimum_count": 60}],
@@ -255,6 +269,7 @@ def test_the_clock_counts_generated_samples(parameters: dict[str, Any], tiny: Ti
     assert federation.devices.training_s.tolist() == trained_on.tolist()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 def test_the_clock_counts_lasting_tensors_once(method: str, tiny: Tiny, run_in: Run) -> None:
     training = {"method": method, "steps": None, "wrappers": ["ggeur"]}

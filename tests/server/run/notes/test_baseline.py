@@ -20,6 +20,7 @@ MAJORITY = "no better than always predicting the majority class"
 SLOW = {"optimizer": {"lr": 1e-6}}
 
 
+@pytest.mark.ci
 def test_the_last_line_and_the_report_warn_until_the_run_beats_the_baseline(tiny, run_in):
     short = {"training": {"optimizer": {"lr": 0.05}}, "federation": {"rounds": 1}, "experiment": {"seed": 0}}
     result = run_in(tiny(**short, tracking={"report": True}))
@@ -29,6 +30,7 @@ def test_the_last_line_and_the_report_warn_until_the_run_beats_the_baseline(tiny
     assert fedgen.resume(result.folder, rounds=60, overrides={"tracking.report": False}).message == ""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "cause"),
     [
@@ -45,6 +47,7 @@ def test_the_likely_cause_is_named(tables, cause, tiny, run_in):
     assert cause in message
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("loss", "has_learned"), [("mean_squared_error", False), (torch.nn.MSELoss(), False), ("huber", True)]
 )
@@ -66,6 +69,7 @@ def features(tmp_path, **arrays):
     return {"dataset": {"name": "features", "path": str(tmp_path / "own.npz")}}
 
 
+@pytest.mark.ci
 def test_imbalanced_classes_are_named(tiny, run_in, tmp_path):
     data = features(tmp_path, y_train=(np.arange(400) % 10 == 0).astype(int))
     result = run_in(tiny(data=data, training={"optimizer": {"lr": 0.5}}, federation={"rounds": 10}))
@@ -73,6 +77,7 @@ def test_imbalanced_classes_are_named(tiny, run_in, tmp_path):
     assert "imbalanced" in result.message
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("lr", "has_learned"), [(1e-6, False), (0.3, True)])
 def test_a_regression_is_compared_with_a_constant(lr, has_learned, tiny, run_in, tmp_path):
     data = features(tmp_path, y_train=np.linspace(3, 5, 400), targets="numbers")
@@ -109,5 +114,6 @@ def test_the_best_constant_prediction_fails_the_baseline_check_and_a_good_one_pa
         assert beats_constant(dataset, {name: 0.99}, dataset.test_y).holds
 
 
+@pytest.mark.ci
 def test_without_a_metric_the_loss_decides(tiny, run_in):
     assert MAJORITY in run_in(tiny(training=SLOW, model={"metrics": []})).message

@@ -8,7 +8,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.training_notes import costly_evaluation_note
 from fedgen.server.commands.starters import written_for
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 ONE_STEP = {"steps": 1, "batch_size": 4}
 GOSSIP = {"data": {"clients": 8}, "training": ONE_STEP, "federation": {"mode": "gossip", "rounds": 6}}
@@ -23,7 +23,7 @@ def note_of(experiment):
     [
         GOSSIP,
         {"training": {"method": "spsa", "batch_size": 4}, "data": {"clients": 4}},
-        {"training": {"method": "fedsyn", **ONE_STEP}, "model": {"name": "gan"}},
+        {"training": {"method": "fedsyn", **ONE_STEP}, "federation": {"evaluate_every": 1}},
     ],
     ids=["gossip", "spsa", "fedsyn"],
 )

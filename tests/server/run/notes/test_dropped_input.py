@@ -26,6 +26,7 @@ def file(tmp_path, monkeypatch):
     return "own.toml"
 
 
+@pytest.mark.ci
 def test_a_command_that_is_submitted_again_resumes_only_the_same_experiment(file, monkeypatch, capsys):
     first = ["--set", "aggregation.rule=auto", "--set=training.optimizer.lr=0.3"]
     monkeypatch.setattr(sys, "argv", ["fedgen", "run", file, "--out", "run", *first])
@@ -52,12 +53,13 @@ class Counting(BaseAttack):
         return rows, attack_context.weights, {"count": attack_context.memory.get("count", torch.zeros(1)) + 1}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [
         {},
         {"federation": {"mode": "gossip"}},
-        pytest.param({"runtime": {"backend": "processes", "workers": 2}}, marks=pytest.mark.extra),
+        pytest.param({"runtime": {"backend": "processes", "workers": 2}}, marks=pytest.mark.ci),
     ],
 )
 def test_an_attack_on_single_blocks_cannot_return_a_memory(tables, tiny, run_in):
@@ -66,6 +68,7 @@ def test_an_attack_on_single_blocks_cannot_return_a_memory(tables, tiny, run_in)
         run_in(experiment)
 
 
+@pytest.mark.ci
 def test_a_stored_run_parses_its_graph_file_as_before(tiny, run_in, tmp_path):
     (path := tmp_path / "graph.txt").write_text("0 1 2\n1 2 3\n2 3 0\n3 0 1\n")
     topology = {"name": "file", "path": str(path), "format": "edges"}

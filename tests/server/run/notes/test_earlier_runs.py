@@ -66,11 +66,13 @@ def messages(request, tiny, data, generator, classifier):
     return check
 
 
+@pytest.mark.ci
 def test_the_same_split_and_other_samples_get_no_note(messages, tmp_path):
     assert messages() == messages(seed=4, split_seed=3) == ""
     assert messages(dataset=images(tmp_path / "others.npz", X * np.float32(0.999))) == ""
 
 
+@pytest.mark.ci
 def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages, tiny, data):
     earlier, now = (Federation(tiny(data=data, experiment={"seed": seed})) for seed in (3, 4))
     shared = len({*earlier.training_indices.tolist()} & {*now.validation_indices.tolist()})
@@ -80,6 +82,8 @@ def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages
     assert "local test samples" in messages(client_test=0.2)
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("standardise", [False, True])
 def test_test_samples_are_found_in_a_reordered_copy_of_the_data(standardise, messages, tiny, data, tmp_path):
     changes = {"dataset": images(tmp_path / "copy.npz", X[::-1], test=0.4), "standardise": standardise}
@@ -89,6 +93,7 @@ def test_test_samples_are_found_in_a_reordered_copy_of_the_data(standardise, mes
     assert f"trained on {shared} of this run's 80 test samples" in messages(**changes)
 
 
+@pytest.mark.ci
 def test_only_a_generator_is_refused_for_test_samples(tiny, data, generator, classifier, run_in):
     larger_test = data | {"dataset": data["dataset"] | {"test": 0.4}}
     with pytest.raises(SettingError, match=r"data.synthetic.generator.*of this run's 80 test samples"):
@@ -97,6 +102,7 @@ def test_only_a_generator_is_refused_for_test_samples(tiny, data, generator, cla
     assert "of this run's 80 test samples" in (result.folder / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_a_leak_is_followed_through_a_chain_of_runs(tiny, data, classifier, run_in, tmp_path):
     others = data | {"dataset": images(tmp_path / "others.npz", X * np.float32(0.999))}
     middle = run_in(tiny(data=others, model={"weights": str(classifier)}))
@@ -106,6 +112,7 @@ def test_a_leak_is_followed_through_a_chain_of_runs(tiny, data, classifier, run_
     assert "validation samples" in problem.message
 
 
+@pytest.mark.ci
 def test_rows_that_tables_share_by_coincidence_do_not_refuse_a_generator(tiny, run_in, tmp_path):
     def few_values(name, seed):
         x = np.random.default_rng(seed).integers(0, 2, (200, 8)).astype(np.float32)
@@ -120,6 +127,7 @@ def test_rows_that_tables_share_by_coincidence_do_not_refuse_a_generator(tiny, r
     assert not any(problem.refuses for problem in problems)
 
 
+@pytest.mark.ci
 def test_embeddings_are_recognised_under_another_factor(tiny, run_in, tmp_path):
     np.savez(tmp_path / "embeddings.npz", x_train=X.reshape(200, -1), y_train=Y)
     dataset = {"name": "features", "path": str(tmp_path / "embeddings.npz"), "norm": 3.0}
@@ -128,13 +136,14 @@ def test_embeddings_are_recognised_under_another_factor(tiny, run_in, tmp_path):
     assert "test samples" in problems_with_earlier_runs(Federation(now))[0].message
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_export_is_checked_like_its_run(messages, tmp_path):
     exported = fedgen.export(messages.run, tmp_path / "exported")
     assert messages(exported) == ""
     assert "validation samples" in messages(exported, seed=4, split_seed=4)
 
 
+@pytest.mark.ci
 def test_data_that_cannot_be_read_again_are_a_note(messages, tmp_path):
     copy = shutil.copytree(messages.run, tmp_path / "copy")
     environment = json.loads((copy / "environment.json").read_text())
@@ -143,11 +152,13 @@ def test_data_that_cannot_be_read_again_are_a_note(messages, tmp_path):
     assert "data have changed" in messages(copy)
 
 
+@pytest.mark.ci
 def test_renamed_classes_are_named(messages, tmp_path):
     renamed = images(tmp_path / "renamed.npz", names=np.array(["Cat", "Dog", "owl", "pig"]))
     assert "'Cat', 'Dog'" in messages(dataset=renamed)
 
 
+@pytest.mark.ci
 def test_real_samples_of_a_class_without_generated_ones_stay(tiny, generator, tmp_path):
     data = {"dataset": images(tmp_path / "renamed.npz", names=np.array(["Cat", "Dog", "owl", "pig"])), "clients": 4}
     synthetic = {"synthetic": {"generator": str(generator), "samples": 40, "share": 1.0}}
@@ -158,11 +169,14 @@ def test_real_samples_of_a_class_without_generated_ones_stay(tiny, generator, tm
     assert torch.equal(is_replaced, plain.mask & (plain.y >= 2))
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("x", [255 * X, 2 * X - 1])
 def test_other_units_are_named(x, messages, tmp_path):
     assert "in the range" in messages(dataset=images(tmp_path / "units.npz", x))
 
 
+@pytest.mark.ci
 def test_weights_need_the_preprocessing_of_their_run(tiny, data, classifier, tmp_path):
     def notes(model=(), **tables):
         federation = Federation(tiny(**{"data": data, **tables}, model={"weights": str(classifier), **dict(model)}))
@@ -178,12 +192,13 @@ def test_weights_need_the_preprocessing_of_their_run(tiny, data, classifier, tmp
     assert "unit length" in notes(training={"wrappers": [{"name": "ggeur", "normalise": True, "start": "none"}]})
 
 
+@pytest.mark.ci
 def test_the_head_of_ggeur_says_that_it_replaces_weights(tiny, data, classifier, run_in):
     result = run_in(tiny(data=data, model={"weights": str(classifier)}, training={"wrappers": ["ggeur"]}))
     assert "the closed-form head replaces these weights" in (result.folder / "events.jsonl").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_of_a_run_keeps_its_split_and_its_weights(tiny, data, run_in, tmp_path):
     earlier = run_in(tiny(data=data | {"clients": 8}, training={"wrappers": ["ggeur"]}, federation={"cohort": 8}))
     fedgen.stress(earlier.folder, attacks=["none"], seeds=[5], out=tmp_path / "stress", runs_at_once=1)
@@ -193,6 +208,7 @@ def test_a_stress_test_of_a_run_keeps_its_split_and_its_weights(tiny, data, run_
         assert initial["validation_loss"] == pytest.approx(earlier.metrics["validation_loss"])
 
 
+@pytest.mark.ci
 def test_a_split_seed_fixes_the_data_split_and_nothing_else(tiny):
     def build(seed, split_seed=None):
         data = {"partition": "dirichlet", "client_test": 0.2, "feature_skew": "noise", "split_seed": split_seed}
@@ -208,6 +224,7 @@ def test_a_split_seed_fixes_the_data_split_and_nothing_else(tiny):
     assert kept.experiment.identity != other.experiment.identity
 
 
+@pytest.mark.ci
 def test_an_unconditional_generator_gives_only_unlabelled_samples(tiny, data, run_in, tmp_path, capsys):
     model = GAN | {"networks": {"name": "mlp", "hidden": [4]}, "objective": "unconditional"}
     result = run_in(tiny(data=data, model=model, training=FEDSYN))
@@ -222,6 +239,7 @@ def test_an_unconditional_generator_gives_only_unlabelled_samples(tiny, data, ru
     assert [folder.name for folder in (tmp_path / "images").iterdir()] == ["unlabelled"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["images", "images.npz"])
 def test_samples_load_as_a_data_set(name, tiny, generator, tmp_path):
     assert main(["sample", str(generator), "--n", "40", "--balanced", "--out", str(tmp_path / name)]) == 0
@@ -236,6 +254,7 @@ def test_samples_load_as_a_data_set(name, tiny, generator, tmp_path):
     assert main(["sample", str(generator), "--n", "4", "--out", str(tmp_path / name)]) == 2
 
 
+@pytest.mark.ci
 def test_a_loaded_experiment_finds_the_modules_and_data_beside_its_file(tmp_path):
     (tmp_path / "beside_it.py").write_text("def rule(updates, f):\n    return updates.mean(0)\n")
     images(tmp_path / "beside.npz")
@@ -248,6 +267,7 @@ def test_a_loaded_experiment_finds_the_modules_and_data_beside_its_file(tmp_path
     assert json.loads((result.folder / "environment.json").read_text())["search_path"] == [str(tmp_path)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("networks", "is_advised"), [("mlp", True), (GAN["networks"], False)])
 def test_a_generator_that_lost_to_the_gaussian_is_a_warning(networks, is_advised, tiny, data, tmp_path, caplog):
     result = fedgen.run(tiny(data=data, model=GAN | {"networks": networks}, training=FEDSYN), tmp_path / "run")

@@ -10,8 +10,6 @@ from fedgen import run
 from fedgen.server.run.notes.baseline import beats_constant
 from fedgen.server.run.notes.divergence import describe_divergence
 
-pytestmark = pytest.mark.quick
-
 GUESS = log(10)
 
 

@@ -135,14 +135,15 @@ MISTAKES = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CORRECT)
 def test_a_correct_experiment_gives_no_warning(name, tmp_path):
     result = fedgen.run(experiment(**CORRECT[name]), tmp_path, progress=False)
     assert (result.state, result.warnings) == ("completed", ())
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.release(unless=["logits for NLL", "attackers are unset", "Adam at SGD's rate"])
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_is_shown_once(name, tmp_path, capsys):
     tables, words = MISTAKES[name]
@@ -151,19 +152,21 @@ def test_a_mistake_is_shown_once(name, tmp_path, capsys):
     assert any(words in warning and warning.topic for warning in result.warnings)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("cohort", "words"), [(1, "1 of 10 clients"), (1.0, "10 of 10 clients")])
 def test_the_first_line_has_the_cohort(cohort, words, tmp_path, capsys):
     fedgen.run(experiment(cohort=cohort, rounds=1), tmp_path)
     assert f", {words} per round" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_copy_remembers_whether_the_attackers_were_set(caplog):
     for byzantine in ({"clients": 0}, {}):
         fedgen.check(experiment(byzantine=byzantine).replace(byzantine={"attack": "alie"}))
         assert [record.topic for record in caplog.records] == ([] if byzantine else [Topic.NO_EFFECT])
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(
     "columns", [{"byzantine.attack": ["none", "sign_flip"]}, {"byzantine.clients": [0, 2]}], ids=["attack", "clients"]
 )

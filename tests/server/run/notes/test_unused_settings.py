@@ -47,6 +47,8 @@ CASES = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["misspelt attack"])
 @pytest.mark.parametrize("case", CASES)
 def test_the_unused_settings_are_noted_once(run_in, case):
     tables, expected = CASES[case]
@@ -56,6 +58,7 @@ def test_the_unused_settings_are_noted_once(run_in, case):
     assert sorted(re.findall(r"(\w+\.\w+) = ", " ".join(subjects))) == sorted(expected)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("training", "expected"),
     [

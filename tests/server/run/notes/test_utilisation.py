@@ -41,6 +41,7 @@ def test_idle_workers_get_a_note_with_the_setting_that_helps(cohort, block, work
     assert bool(note) == bool(expected)
 
 
+@pytest.mark.ci
 def test_wide_slices_that_leave_the_rule_to_few_workers_get_a_note(tiny):
     tables = {"model": {"name": "mlp", "hidden": [4000]}, "runtime": {"backend": "ray", "transport": "collective"}}
 
@@ -52,6 +53,7 @@ def test_wide_slices_that_leave_the_rule_to_few_workers_get_a_note(tiny):
     assert note(75008) == note(1 << 20, "mean") == ""
 
 
+@pytest.mark.ci
 def test_a_run_logs_that_workers_are_idle(tiny, tmp_path):
     run(tiny(runtime={"backend": "processes", "workers": 2}), tmp_path)
     assert sum("no block to train" in line.get("reason", "") for line in read_lines(tmp_path / "events.jsonl")) == 1
@@ -74,6 +76,7 @@ def test_nested_activities_are_counted_once(monkeypatch):
     assert usage.totals().outside_rounds_s == {"checkpoints": 3, "logs": 7}
 
 
+@pytest.mark.ci
 def test_the_report_adds_up_the_processes_of_a_run_and_survives_a_damaged_file(tiny, tmp_path):
     run(tiny(), tmp_path)
     write_usage(tmp_path, USAGE)

@@ -62,6 +62,7 @@ def tstr(accuracy, worst=0.0, spread=1.0):
     return {"tstr_knn_accuracy": accuracy, "tstr_knn_worst_class_accuracy": worst, "finite": 1.0, "spread": spread}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tested", "tables", "metrics", "event", "outcome"),
     [
@@ -140,7 +141,7 @@ def test_spread_falls_with_small_variation_and_with_few_distinct_samples():
     assert relative_spread(fresh * torch.nan, y, real, y) is None
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_unlabelled_generator_that_collapses_degrades_the_run(on_images, run_in, monkeypatch):
     monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 1)
     monkeypatch.setattr(
@@ -169,7 +170,7 @@ def test_copies_of_an_oversampled_image_are_found(jitter):
     assert CopyCheck.of(mixed(2, 60), training[:1].repeat(9, 1, 1, 1), held_out).untested
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize(("jitter", "note"), [(0.0, "'1' has 1 distinct of 40"), (0.003, "the generator copies")])
 def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, on_images, run_in):
     y, secret = np.arange(80) % 2, images([1], 5)
@@ -180,6 +181,7 @@ def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, 
     assert (distances.min() < 0.02) == bool(jitter)
 
 
+@pytest.mark.ci
 def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatch):
     monkeypatch.setattr(FedSyn, "_check_samples", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
     federation = Federation(on_images([30, 30], **GAN, **GOSSIP))
@@ -188,6 +190,7 @@ def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatc
     assert not notes_after(federation, {"model": torch.zeros(2, 1)}, torch.arange(2))
 
 
+@pytest.mark.ci
 def test_ggeur_names_the_classes_that_every_client_withholds(on_images):
     def notes_for(y, **ggeur):
         training = {"wrappers": [{"name": "ggeur", **ggeur}]}
@@ -208,7 +211,7 @@ def test_ggeur_counts_duplicates_once(on_images):
     assert Federation(experiment).method.exchange.compute_statistics(x, y).counts.tolist() == [10, 0]
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_gaussian_residual_takes_rgba_images(on_images, run_in):
     y = np.arange(80) % 2
     result = run_in(on_images([30, 30], images(y, channels=4), y, **{**GAUSSIAN, "federation": {"rounds": 1}}))
@@ -216,6 +219,7 @@ def test_gaussian_residual_takes_rgba_images(on_images, run_in):
     assert fedgen.sample(result, 2).x.shape == (2, 4, 6, 6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("metric", ["frechet", "kid", "coverage", "label_distance"])
 def test_early_stopping_refuses_a_metric_that_the_validation_set_lacks(metric, on_images):
     def checked(on):
@@ -245,6 +249,7 @@ class NormalisingNetworks(GanNetworks):
         return registry.build("gan_networks", "mlp", {"hidden": [8]}).discriminator(shape)
 
 
+@pytest.mark.ci
 def test_servergen_refuses_batches_of_one_sample_with_batch_normalisation(on_images):
     def checked(batch):
         networks = {"name": NormalisingNetworks}

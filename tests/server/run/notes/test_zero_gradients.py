@@ -51,7 +51,7 @@ def warn(tmp_path, model, mode="star", rounds=1):
     return " ".join(each for each in fedgen.run(experiment, tmp_path).warnings if "never changed" in each)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "mode"),
     [
@@ -79,7 +79,7 @@ CORRECT = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("model", CORRECT.values(), ids=CORRECT)
 def test_correct_programs_stay_quiet(model, tmp_path):
     assert not warn(tmp_path, model)

@@ -15,6 +15,8 @@ def notes(folder):
     return [event["reason"] for event in events if event["event"] == "note"]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["{'aggregation.slice': 64}"])
 @pytest.mark.parametrize(
     "changes",
     [
@@ -39,6 +41,7 @@ def test_a_setting_that_saves_memory_changes_with_a_note_and_stays(changes, tiny
     assert main(["report", str(folder)]) == 0
 
 
+@pytest.mark.ci
 def test_a_change_before_the_first_checkpoint_gives_the_run_with_that_setting(tiny, run_in):
     folder = run_in(tiny()).folder
     for path in (folder / "checkpoints").iterdir():
@@ -47,6 +50,7 @@ def test_a_change_before_the_first_checkpoint_gives_the_run_with_that_setting(ti
     assert resume(folder, overrides={"training.batch_size": 4}).sha256 == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
@@ -63,6 +67,7 @@ def test_a_setting_that_noise_or_a_rule_depends_on_is_refused(tables, key, tiny,
     assert (folder / "resolved.toml").read_text() == before
 
 
+@pytest.mark.release
 def test_a_run_with_the_rule_auto_moves_to_a_gpu_and_back(tiny, run_in):
     tables = {"aggregation": {"rule": "auto", "f": 1}}
     whole = run_in(tiny(**tables, federation={"rounds": 5, "cohort": 8}), "whole")
@@ -81,6 +86,7 @@ def idle_fit(model, loader, context):
         context.optimizer(model)
 
 
+@pytest.mark.ci
 def test_resolved_defaults_get_no_note_after_a_resume(tiny, run_in):
     folder = run_in(tiny(training={"fit": idle_fit})).folder
     resume(folder, rounds=3)
@@ -101,6 +107,7 @@ class Synchronising(OnGpu):
         return super().forward(x)
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
 @pytest.mark.parametrize("name", ["OnGpu", "Synchronising"])
 def test_a_check_without_a_gpu_says_what_it_could_not_try(name, tmp_path, capsys):
@@ -110,6 +117,7 @@ def test_a_check_without_a_gpu_says_what_it_could_not_try(name, tmp_path, capsys
     assert "model.name could not be tried on a GPU" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_cohort_of_one_client_differs_from_that_of_all(tiny, run_in):
     folder = run_in(tiny(federation={"cohort": 1.0})).folder
     resume(folder, rounds=3, overrides={"federation.cohort": 1})

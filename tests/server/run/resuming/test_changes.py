@@ -79,6 +79,7 @@ def notes_of(folder):
     return (folder / "events.jsonl").read_text()
 
 
+@pytest.mark.ci
 def test_resume_refuses_a_changed_variable_until_it_is_accepted(start):
     folder = start().folder
     sys.modules[NAME].OPTIONS.step = 0.2
@@ -88,6 +89,7 @@ def test_resume_refuses_a_changed_variable_until_it_is_accepted(start):
     assert resume(folder, rounds=4).rounds == 4
 
 
+@pytest.mark.ci
 def test_options_that_no_component_reads_prevent_no_resume(start):
     folder = start(training={"fit": f"{NAME}:fit_by_key"}).folder
     sys.modules[NAME].OPTIONS.resume, sys.modules[NAME].CONFIG["rounds"] = True, 3
@@ -97,6 +99,7 @@ def test_options_that_no_component_reads_prevent_no_resume(start):
         resume(folder, rounds=4)
 
 
+@pytest.mark.ci
 def test_options_that_are_passed_on_count_as_a_whole(start):
     folder = start(training={"fit": f"{NAME}:fit_by_any_field"}).folder
     assert resume(folder, rounds=3).rounds == 3
@@ -105,6 +108,7 @@ def test_options_that_are_passed_on_count_as_a_whole(start):
         resume(folder, rounds=4)
 
 
+@pytest.mark.ci
 def test_a_study_that_recorded_whole_options_is_reused(start, monkeypatch):
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr("fedgen.custom.analysis.variable_hashes.fields_read", lambda *_: {})
@@ -115,12 +119,14 @@ def test_a_study_that_recorded_whole_options_is_reused(start, monkeypatch):
         start(sweep)
 
 
+@pytest.mark.ci
 def test_a_variable_that_the_run_changes_prevents_no_resume(start):
     folder = start(training={"fit": f"{NAME}:logging_fit"}).folder
     assert resume(folder, rounds=3).rounds == 3
     assert f"the run changes {NAME}.ROUNDS" in notes_of(folder)
 
 
+@pytest.mark.ci
 def test_a_result_warns_if_its_model_reads_another_value(start):
     result = start()
     with warnings.catch_warnings(action="error"):
@@ -130,6 +136,7 @@ def test_a_result_warns_if_its_model_reads_another_value(start):
         result.model()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("function", [run, sweep])
 def test_a_change_of_any_cheap_sample_is_refused(function, start):
     folder = start(function, **OWN_SAMPLES).folder
@@ -138,6 +145,7 @@ def test_a_change_of_any_cheap_sample_is_refused(function, start):
         resume(folder, rounds=3) if function is run else start(sweep, **OWN_SAMPLES)
 
 
+@pytest.mark.ci
 def test_a_comparison_of_few_samples_is_noted(start, monkeypatch):
     monkeypatch.setattr(code_changes, "CHEAP_S", 0)
     monkeypatch.setattr(code_changes, "TRIAL_S", -1)
@@ -146,6 +154,7 @@ def test_a_comparison_of_few_samples_is_noted(start, monkeypatch):
     assert "only a sample of them was compared" in notes_of(folder)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("move", [shutil.move, shutil.copytree])
 def test_a_moved_project_resumes_with_its_own_code(move, start, tmp_path):
     start()

@@ -51,6 +51,8 @@ def test_a_run_without_checkpoints_says_that_it_starts_again(tmp_path):
     assert [warning for warning in again.warnings if warning.topic == "lost_files" and "4 rounds" in warning]
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("unit", ["participant", "sample"])
 @pytest.mark.parametrize(("lose", "repeated"), [(delete_checkpoints, 4), (delete_logs_too, 4), (damage_newest, 1)])
 def test_repeated_releases_count_once_more_each_time(tmp_path, lose, repeated, unit):
@@ -64,6 +66,7 @@ def test_repeated_releases_count_once_more_each_time(tmp_path, lose, repeated, u
     assert count_releases(fedgen.resume(tmp_path, rounds=4, progress=False)) == count_releases(again)
 
 
+@pytest.mark.ci
 def test_lost_releases_still_count_after_a_kill_before_the_next_checkpoint(tmp_path):
     fedgen.run(experiment(epsilon=2.0, epsilon_budget=100.0), tmp_path, progress=False)
     delete_checkpoints(tmp_path)
@@ -81,6 +84,7 @@ def test_a_run_that_cannot_afford_to_start_again_keeps_its_files(tmp_path):
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.ci
 def test_repeatable_noise_is_not_counted_again(tmp_path):
     first = fedgen.run(experiment(epsilon=2.0, noise="repeatable"), tmp_path, progress=False)
     delete_checkpoints(tmp_path)
@@ -88,6 +92,7 @@ def test_repeatable_noise_is_not_counted_again(tmp_path):
     assert (again.sha256, again.privacy) == (first.sha256, first.privacy)
 
 
+@pytest.mark.ci
 def test_a_study_still_counts_a_private_run_that_it_cannot_resume(tmp_path, monkeypatch):
     play_here(monkeypatch)
     monkeypatch.setattr("fedgen.server.study.study.Study.write", lambda study: None)
@@ -113,6 +118,7 @@ def test_a_log_is_closed_at_every_sync_and_a_failed_sync_is_not_repeated(tmp_pat
     assert fsync.call_count == 1
 
 
+@pytest.mark.ci
 def test_ticks_without_a_release_cost_nothing_after_a_kill(tmp_path):
     class Copy(fedgen.Observer):
         def round(self, record):

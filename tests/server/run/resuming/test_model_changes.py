@@ -63,6 +63,7 @@ def count_superseded(tmp_path):
     return len([*tmp_path.glob("study/superseded/*/*/result.json")])
 
 
+@pytest.mark.release
 def test_a_study_repeats_its_runs_for_other_frozen_weights_but_not_for_another_file(start, tmp_path):
     study(start(1))
     kept = study(start(1, results="b"), rerun_changed=True)
@@ -74,6 +75,7 @@ def test_a_study_repeats_its_runs_for_other_frozen_weights_but_not_for_another_f
     assert count_superseded(tmp_path) == 2
 
 
+@pytest.mark.release
 def test_accepted_weights_stay_accepted_until_they_change_again(start, tmp_path):
     study(start(1))
     study(start(2), accept_code=True)
@@ -83,6 +85,7 @@ def test_accepted_weights_stay_accepted_until_they_change_again(start, tmp_path)
         study(start(3))
 
 
+@pytest.mark.ci
 def test_after_an_accepted_edit_of_the_function_another_file_repeats_nothing(start, tmp_path):
     edit = "module[2].bias.data.zero_()"
     start(1)
@@ -94,6 +97,7 @@ def test_after_an_accepted_edit_of_the_function_another_file_repeats_nothing(sta
     assert count_superseded(tmp_path) == 0
 
 
+@pytest.mark.ci
 def test_a_function_whose_calls_disagree_keeps_its_runs_with_a_warning(start, tmp_path):
     unseeded = "module[2].bias.data += int.from_bytes(os.urandom(3)) / 2**24"
     study(start(1, more=unseeded))
@@ -102,6 +106,7 @@ def test_a_function_whose_calls_disagree_keeps_its_runs_with_a_warning(start, tm
     assert "body.weights" in kept.index.warnings[-1]
 
 
+@pytest.mark.ci
 def test_a_run_resumes_with_other_weights_only_if_they_are_accepted(start):
     run(start(1), "run", progress=False)
     with pytest.raises(SettingError, match=r"body\.weights"):
@@ -123,6 +128,8 @@ def network(first, second):
     return module
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("widths", [(2, 5), (3, 2)], ids=["more weights", "as many"])
 @pytest.mark.parametrize("has_record", [True, False], ids=["new run", "stored run"])
 def test_accept_code_refuses_other_shapes(tmp_path, widths, has_record):
@@ -136,6 +143,7 @@ def test_accept_code_refuses_other_shapes(tmp_path, widths, has_record):
     assert resume("run", experiment=experiment_of(network(2, 3)), rounds=2, accept_code=True).rounds == 2
 
 
+@pytest.mark.release
 def test_a_study_does_not_accept_other_shapes(tmp_path):
     study(experiment_of(network(2, 3)))
     wider = experiment_of(network(2, 5))

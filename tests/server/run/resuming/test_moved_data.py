@@ -58,6 +58,8 @@ FORMS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["pattern", "list"])
 @pytest.mark.parametrize("form", FORMS)
 def test_a_run_follows_its_data_from_one_scratch_folder_to_the_next_and_back(tmp_path, form):
     def train(scratch, rounds, out="run"):
@@ -105,6 +107,7 @@ def test_a_resubmitted_file_may_name_another_path(tmp_path):
     assert main(["resume", str(folder), "--experiment", str(file), "--rounds", "2"]) == 0
 
 
+@pytest.mark.ci
 def test_a_study_keeps_continues_and_adds_runs_in_one_row_after_a_move(tmp_path):
     options = {"out": tmp_path / "study", "progress": False, "rerun_changed": True}
     sweep(experiment_at(write_rows(tmp_path / "1" / "a.csv")), seeds=1, **options)
@@ -125,6 +128,7 @@ def test_a_study_refuses_other_samples_at_another_path(tmp_path):
         sweep(experiment_at(write_rows(tmp_path / "2" / "a.csv", 1)), seeds=1, out=tmp_path / "study", progress=False)
 
 
+@pytest.mark.ci
 def test_rows_with_equal_samples_stay_apart_by_their_paths(tmp_path):
     def study_of(job, *rows):
         paths = [write_rows(tmp_path / job / row / "a.csv") for row in rows]
@@ -141,6 +145,7 @@ def test_rows_with_equal_samples_stay_apart_by_their_paths(tmp_path):
     assert len(run_ids(tmp_path / "study")) == 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("jobs", [("1", "1"), ("1", "2")], ids=["one first path", "a path for each part"])
 def test_the_parts_of_a_job_array_keep_their_runs_in_other_scratch_folders(tmp_path, jobs):
     def submit(part, job, seeds):
@@ -193,6 +198,7 @@ def forget_data_files(folder):
 CALLS = ["finished run", "longer run", "study"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("how", CALLS)
 def test_a_schema_may_move_and_get_comments_but_not_change(tmp_path, how):
     call(how, with_schema(tmp_path, "first.toml", 9), tmp_path / "out")
@@ -210,6 +216,7 @@ def test_a_run_without_the_hash_of_its_schema_moves_with_a_warning(tmp_path, how
     assert "no hash of data.dataset.schema" in "".join([caplog.text, *warnings])
 
 
+@pytest.mark.ci
 def test_a_study_names_other_files_that_it_has_not_compared(tmp_path):
     for home, label in (("heart", "state"), ("lungs", "health")):
         paths = [write_rows(tmp_path / home / name, home + name) for name in ("a.csv", "b.csv")]
@@ -260,6 +267,8 @@ def slow_at(request, tmp_path, monkeypatch):
     return experiment
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["folder-moved-finished run"])
 @pytest.mark.parametrize("how", CALLS)
 @pytest.mark.parametrize("keeps_first", [False, True], ids=["moved", "copied"])
 def test_slow_samples_have_moved_only_if_their_files_are_equal(tmp_path, slow_at, how, keeps_first, caplog):
@@ -274,6 +283,7 @@ def test_slow_samples_have_moved_only_if_their_files_are_equal(tmp_path, slow_at
     assert run_ids(tmp_path / "out") == first
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", CALLS)
 def test_slow_samples_that_are_edited_in_place_make_a_run_stale_also_after_a_move(tmp_path, slow_at, how):
     for home in ("first", "second"):
@@ -282,6 +292,7 @@ def test_slow_samples_that_are_edited_in_place_make_a_run_stale_also_after_a_mov
             call(how, slow_at(home, flips=True), tmp_path / "out")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("slow_at", ["folder"], indirect=True)
 def test_notes_and_new_files_beside_slow_samples_keep_the_run(tmp_path, slow_at):
     experiment = slow_at("first")
@@ -295,6 +306,7 @@ def test_notes_and_new_files_beside_slow_samples_keep_the_run(tmp_path, slow_at)
     assert run_ids(tmp_path / "out") == first
 
 
+@pytest.mark.ci
 def test_slow_samples_in_too_many_files_cannot_move(tmp_path, slow_at, monkeypatch):
     monkeypatch.setattr("fedgen.server.run.resuming.data_files.MOST_FILES", 0)
     call("finished run", slow_at("first"), tmp_path / "out")
@@ -303,6 +315,8 @@ def test_slow_samples_in_too_many_files_cannot_move(tmp_path, slow_at, monkeypat
         call("finished run", slow_at("second"), tmp_path / "out")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["file-finished run", "folder-finished run"])
 @pytest.mark.parametrize("how", CALLS)
 def test_slow_samples_of_an_earlier_version_move_with_a_warning(tmp_path, slow_at, how, caplog):
     call(how, slow_at("first"), tmp_path / "out")
@@ -312,6 +326,8 @@ def test_slow_samples_of_an_earlier_version_move_with_a_warning(tmp_path, slow_a
     assert f"no hash of {PATH}" in "".join([caplog.text, *warnings])
 
 
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("how", ["finished run", "study"])
 def test_a_path_inside_a_partial_is_refused_with_advice_that_works(tmp_path, slow_at, how):
     def experiment(home):
@@ -327,6 +343,8 @@ def test_a_path_inside_a_partial_is_refused_with_advice_that_works(tmp_path, slo
     call(how, first, tmp_path / "out")
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["finished run"])
 @pytest.mark.parametrize("how", CALLS)
 def test_equal_samples_of_an_own_loader_may_move_to_a_file_with_other_bytes(tmp_path, how):
     tmp_path = Path(tempfile.mkdtemp(dir=tmp_path))  # which records replace by a placeholder

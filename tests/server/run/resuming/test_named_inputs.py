@@ -223,7 +223,7 @@ def test_nothing_of_a_credential_is_recorded(start, monkeypatch):
     assert not earlier.changes_to(now).changed
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("option", ["--hf-token {}", "--hf-token={}"])
 def test_nothing_of_a_credential_on_the_command_line_is_recorded(start, monkeypatch, option):
     parser = "parser = argparse.ArgumentParser()\nparser.add_argument('--hf-token')\nargs = parser.parse_args()\n"
@@ -304,7 +304,7 @@ def rule(updates):
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_run_resumes_after_its_own_writes_but_not_with_another_checkpoint(start):
     run(start(WRITING, {"saved/scale.pt": "1"}), "runs/a")
     for rounds in (2, 3):
@@ -314,7 +314,7 @@ def test_a_run_resumes_after_its_own_writes_but_not_with_another_checkpoint(star
         run(start(WRITING, {"saved/scale.pt": "2"}, rounds=4), "runs/a", resume=True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_resume_notes_another_command_line_but_no_function_that_was_imported_meanwhile(start, monkeypatch):
     source = "def f(updates):\n    from helpers import mean\n    return mean(updates)\nrule = functools.partial(f)"
     helpers = "import sys\ndef mean(updates):\n    return updates.mean(0) * bool(sys.argv)"
@@ -327,7 +327,7 @@ def test_a_resume_notes_another_command_line_but_no_function_that_was_imported_m
     assert "helpers" not in note
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_warns_once_of_other_versions_and_command_lines(start, monkeypatch):
     def study(arguments, version):
         monkeypatch.setattr(sys, "argv", ["main.py", *arguments])
@@ -355,7 +355,7 @@ def of_guesses(warnings):
 SCALED = f"{RULE}updates.mean(0) * float(Path('scale.txt').read_text()) * os.path.getsize('size.txt')"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_only_a_file_that_the_run_was_seen_to_read_refuses_it(start):
     script = f"open('size.txt').close()\n{SCALED}"  # which reads it before the run
     run(start(script, {"scale.txt": "1", "size.txt": "1"}), "runs/a")
@@ -366,7 +366,7 @@ def test_only_a_file_that_the_run_was_seen_to_read_refuses_it(start):
         run(start(script, {"scale.txt": "2"}, rounds=3), "runs/a", resume=True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_record_of_version_0_7_has_only_guesses(start, monkeypatch):
     source = f"{SCALED} * bool(os.environ['WANDB_RUN_ID'])"
     monkeypatch.setenv("WANDB_RUN_ID", "first")
@@ -403,7 +403,7 @@ def study(start, monkeypatch):
     return study
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_study_repeats_runs_for_an_input_and_warns_of_a_guess(study):
     first, _ = study(SCALED, {"scale.txt": "1", "size.txt": "1"})
     kept, done = study(SCALED, {"size.txt": "22"}, seeds=2, rerun_changed=True)
@@ -430,7 +430,7 @@ WITH_FOLDER = {
 }
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("case", WITH_FOLDER)
 def test_a_timestamped_folder_is_named_and_can_be_accepted(start, study, case):
     first, second = (WITH_FOLDER[case].replace("FOLDER", f"'exp_{time}'") for time in (1200, 1300))

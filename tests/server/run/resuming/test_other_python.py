@@ -26,6 +26,7 @@ def under_earlier_python():
         yield
 
 
+@pytest.mark.ci
 def test_a_run_continues_once_its_objects_are_accepted(tiny, run_in):
     with under_earlier_python():
         folder = run_in(tiny(model={"loss": earlier_loss()})).folder
@@ -37,13 +38,14 @@ def test_a_run_continues_once_its_objects_are_accepted(tiny, run_in):
     assert fedgen.resume(folder, experiment=experiment, rounds=4).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_other_bytecode_of_the_same_python_is_refused(tiny, run_in):
     folder = run_in(tiny(model={"loss": earlier_loss()})).folder
     with pytest.raises(fedgen.SettingError, match="start a new run"):
         fedgen.resume(folder, experiment=tiny(model={"loss": equal_loss()}), rounds=3, accept_code=True)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_keeps_its_runs_once_its_objects_are_accepted(tiny, tmp_path):
     with under_earlier_python():
         (stored,) = fedgen.sweep(tiny(model={"loss": earlier_loss()}), seeds=1, out=tmp_path, runs_at_once=1).runs
@@ -62,7 +64,7 @@ def equal_multiple(factor):
     return lambda outputs, y: factor * cross_entropy(outputs, target=y, reduction="none")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_swept_objects_are_recognised_by_their_names_and_values(tiny, tmp_path):
     def hashes(make_loss, *factors, **options):
         grid = {"model.loss": [*map(make_loss, factors)]}
@@ -95,7 +97,7 @@ def folders_of(tiny, tmp_path):
     return sweep
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_swept_functions_that_cannot_be_told_apart_get_no_stored_run(folders_of, is_dropped):
     with under_earlier_python():
@@ -104,7 +106,7 @@ def test_swept_functions_that_cannot_be_told_apart_get_no_stored_run(folders_of,
     assert len(folders_of("model.loss", equal_loss(), "cross_entropy", accept_code=True) - stored) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_swept_function_is_accepted_only_once(folders_of):
     with under_earlier_python():
         stored = folders_of("model.loss", earlier_loss(), "cross_entropy")
@@ -112,7 +114,7 @@ def test_a_swept_function_is_accepted_only_once(folders_of):
     assert len(folders_of("model.loss", other_loss(), "cross_entropy") - stored) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_function_of_another_setting_is_not_taken_for_a_swept_one(folders_of):
     earlier, equal = (
         {"name": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))},
@@ -123,7 +125,7 @@ def test_a_function_of_another_setting_is_not_taken_for_a_swept_one(folders_of):
     assert folders_of("model.loss", equal_loss(), "cross_entropy", model=equal, accept_code=True) == stored
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_another_module_of_the_same_class_gets_a_run_of_its_own(folders_of):
     with under_earlier_python():
         stored = folders_of("model.name", nn.Sequential(nn.Flatten(), nn.ReLU(), nn.Linear(64, 10)), "logistic")

@@ -40,7 +40,6 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.quick
 def test_the_same_call_starts_continues_and_returns_a_run(experiment, tmp_path, capsys):
     folder = tmp_path / "run"
     whole = fedgen.run(experiment(network(0)), tmp_path / "whole")
@@ -58,6 +57,7 @@ def test_the_same_call_starts_continues_and_returns_a_run(experiment, tmp_path, 
     assert fedgen.run(experiment(network(0), federation={"rounds": 5}), folder, resume=True).rounds == 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "difference"),
     [
@@ -74,6 +74,7 @@ def test_another_experiment_is_refused_with_the_difference(tables, difference, t
         fedgen.run(first.replace(**tables), tmp_path, resume=True)
 
 
+@pytest.mark.ci
 def test_a_finished_run_is_not_returned_for_changed_data(tiny, tmp_path):
     table = tmp_path / "rows.csv"
     table.write_text("x,y\n" + "".join(f"{row % 7 / 3},{'ab'[row % 2]}\n" for row in range(60)))
@@ -89,6 +90,7 @@ def test_resuming_needs_a_folder(tiny):
         fedgen.run(tiny(), resume=True)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "tables",
     [{}, {"federation": {"mode": "gossip", "rounds": 4}}, {"training": {"method": "spsa", "steps": None}}],
@@ -108,6 +110,7 @@ def test_the_checkpoint_replaces_other_initial_weights(tables, experiment, tmp_p
     assert fedgen.run(experiment(network(0), **tables), folder, resume=True).sha256 == whole.sha256
 
 
+@pytest.mark.ci
 def test_a_run_without_a_checkpoint_starts_from_the_new_weights(experiment, tmp_path):
     folder = tmp_path / "run"
     whole = fedgen.run(experiment(network(1)), tmp_path / "whole")
@@ -118,6 +121,7 @@ def test_a_run_without_a_checkpoint_starts_from_the_new_weights(experiment, tmp_
         fedgen.run(experiment(network(0)), folder, resume=True)
 
 
+@pytest.mark.ci
 def test_frozen_weights_and_the_structure_must_match(experiment, tmp_path):
     stop(experiment(network(0), "head"), tmp_path)
     before = contents(tmp_path)
@@ -131,7 +135,7 @@ def test_frozen_weights_and_the_structure_must_match(experiment, tmp_path):
     assert fedgen.run(experiment(new_head, "head"), tmp_path, resume=True).rounds == 4
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_unseeded_gan_with_spectral_normalisation_continues(tiny, tmp_path):
     def gan():
         generator = nn.Sequential(nn.Linear(4, 64), nn.Sigmoid(), nn.Unflatten(1, (1, 8, 8)))
@@ -146,6 +150,7 @@ def test_an_unseeded_gan_with_spectral_normalisation_continues(tiny, tmp_path):
     assert fedgen.run(gan(), tmp_path, resume=True).rounds == 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("written", [{}, {"clients": 3}])
 def test_a_further_file_of_a_client_is_reported_as_a_change_of_the_files(tmp_path, written):
     def add_client(number):
@@ -168,6 +173,7 @@ def test_a_further_file_of_a_client_is_reported_as_a_change_of_the_files(tmp_pat
             start()
 
 
+@pytest.mark.ci
 def test_a_module_with_another_output_folder_is_accepted_only_with_its_frozen_weights(experiment, tmp_path):
     def with_folder(out, seed=0):
         module = network(seed)

@@ -5,12 +5,12 @@ import json
 import os
 import resource
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import forked
 import numpy as np
 import pytest
 from killed import Acting
@@ -45,7 +45,8 @@ def stopped(tiny: Callable[..., Experiment], tmp_path: Path) -> Path:
     return tmp_path / "run"
 
 
-@pytest.mark.extra
+@pytest.mark.ci
+@pytest.mark.covering_set
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize("damage", ["gone", "empty", "cut", "not text", "other"])
 def test_a_file_that_resume_needs_is_named_with_the_fix(
@@ -70,6 +71,7 @@ def test_a_file_that_resume_needs_is_named_with_the_fix(
     assert resume(stopped).state == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key", ["identity", "data", "search_path", "code"])
 def test_a_missing_key_of_the_environment_file_is_named(key: str, stopped: Path) -> None:
     path = stopped / "environment.json"
@@ -80,6 +82,7 @@ def test_a_missing_key_of_the_environment_file_is_named(key: str, stopped: Path)
         resume(stopped)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("damage", [None, b"{", b"[]"])
 def test_a_missing_or_damaged_partition_file_is_rewritten(damage: bytes | None, stopped: Path) -> None:
     """It follows from experiment and data, whose hashes are compared: no reason not to go on."""
@@ -92,6 +95,7 @@ def test_a_missing_or_damaged_partition_file_is_rewritten(damage: bytes | None, 
     assert "partition.json is" in event["reason"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rounds", [1, 2, 3])
 def test_a_run_is_not_made_shorter(rounds: int, stopped: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["resume", str(stopped), "--rounds", str(rounds)]) == 2
@@ -101,6 +105,7 @@ def test_a_run_is_not_made_shorter(rounds: int, stopped: Path, capsys: pytest.Ca
     assert resume(stopped, rounds=5).rounds == 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("room", [0, 40, 1000])
 def test_a_disk_that_fills_up_during_the_rounds(
     room: int, tiny: Any, tmp_path: Path, full_disk: Callable[[int], None]
@@ -132,6 +137,8 @@ ENDINGS = [
 ]
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["model.safetensors-28"])
 @pytest.mark.parametrize(("name", "reason"), ENDINGS)
 def test_a_last_file_that_cannot_be_written_fails_the_run(
     name: str, reason: int, tiny: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
@@ -164,6 +171,7 @@ def test_a_last_file_that_cannot_be_written_fails_the_run(
     assert resume(tmp_path / "run", overrides={"tracking.report": False}).state == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["environment.json", "partition.json", "resolved.toml", "experiment.toml"])
 def test_a_run_that_cannot_even_begin_leaves_the_folder_free(
     name: str, tiny: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -204,7 +212,6 @@ def own_net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user_module: Callab
     return user_module("own_net", NET)
 
 
-@pytest.mark.quick
 def test_changed_custom_code_is_refused_without_accept_code(
     own_net: Path, tiny: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -225,6 +232,7 @@ def test_changed_custom_code_is_refused_without_accept_code(
     assert main(command) == 0, "the new hash is what the run has now"
 
 
+@pytest.mark.ci
 def test_source_that_is_gone_is_named(own_net: Path, tiny: Any, tmp_path: Path) -> None:
     stopped_run(tiny(model={"name": "own_net:Net"}, federation={"rounds": 4}), tmp_path / "run")
     own_net.rename(tmp_path / "elsewhere.py")
@@ -243,13 +251,12 @@ def test_installed_modules_do_not_count_as_custom_code(tiny: Any) -> None:
     assert is_user_code(__file__)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_standard_output_on_a_full_disk_does_not_fail_the_run(tiny: Any, tmp_path: Path) -> None:
     path = tmp_path / "experiment.toml"
     path.write_text(dump(tiny()))
-    command = [sys.executable, "-m", "fedgen.server", "run", str(path), "--out", str(tmp_path / "run")]
-    with Path("/dev/full").open("w") as full:
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
+    command = f"sys.exit(fedgen.server.cli.main(['run', {path.name!r}, '--out', 'run']))"
+    done = forked.python(f"os.dup2(os.open('/dev/full', os.O_WRONLY), 1); {command}", tmp_path)
     assert done.returncode == 0, "who watches a run does not end it"
     assert "No space left on device" in done.stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["state"] == "completed"
@@ -259,6 +266,7 @@ def test_standard_output_on_a_full_disk_does_not_fail_the_run(tiny: Any, tmp_pat
     assert "a bug" not in done.stderr
 
 
+@pytest.mark.ci
 def test_a_missing_module_is_not_reported_as_a_damaged_run(
     tiny: Callable[..., Experiment], tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
@@ -271,6 +279,7 @@ def test_a_missing_module_is_not_reported_as_a_damaged_run(
     assert "damaged" not in str(caught.value)
 
 
+@pytest.mark.ci
 def test_a_data_directory_that_has_moved_is_found_by_the_variable(tiny, run_in, tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
     np.savez(tmp_path / "old/own.npz", x_train=np.random.default_rng(0).random((60, 8, 8)), y_train=np.arange(60) % 2)

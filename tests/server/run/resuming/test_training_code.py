@@ -54,6 +54,8 @@ def rewrite(tmp_path, monkeypatch):
         sys.modules.pop(module, None)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["gone"])
 @pytest.mark.parametrize("later", [OUTDATED + COMPONENTS, "raise SystemExit", None], ids=["outdated", "exits", "gone"])
 def test_a_run_predicts_and_exports_without_its_training_code(later, rewrite, tiny, run_in, tmp_path):
     training = {"method": "training_parts:Method", "wrappers": ["training_parts:Wrapper"]}
@@ -78,6 +80,7 @@ def test_a_changed_model_is_still_refused(rewrite, tiny, run_in):
         fedgen.predict(result.folder, X)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("method", "is_needed"), [("ditto", False), ("training_parts:Method", True)])
 def test_the_model_of_a_client_needs_only_the_method(method, is_needed, rewrite, tiny, run_in):
     result = run_in(tiny(**DEFENCE, training={"method": method}))
@@ -91,7 +94,7 @@ def test_the_model_of_a_client_needs_only_the_method(method, is_needed, rewrite,
         assert (fedgen.predict(result.folder, X, client=2).probabilities == expected).all()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_generator_samples_and_exports_without_its_rule(rewrite, tiny, run_in, tmp_path):
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [4]}, "latent": 2}
     method = {"name": "fedsyn", "classifiers": ["knn"]}

@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 from research_scripts import COMMON, PREAMBLE, SCRIPTS
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.ci
 
 STUDIES = ("table of an earlier study", "growing folder of weights")
 
@@ -22,6 +22,15 @@ def starter():
         yield process
 
 
+@pytest.mark.release(
+    unless=[
+        "folder named like the data-False",
+        "configuration that the run updates-False",
+        "logging module-False",
+        "cache that the run fills-False",
+        "folder of the job-False",
+    ]
+)
 @pytest.mark.parametrize(
     ("name", "as_study"), [*((name, False) for name in SCRIPTS), *((name, True) for name in STUDIES)]
 )

@@ -41,6 +41,7 @@ def has_weights_of(model, other):
     return all(map(torch.equal, model.parameters(), other.parameters(), strict=True))
 
 
+@pytest.mark.release
 def test_the_median_peer_is_saved_and_the_report_says_so(tmp_path):
     result = fedgen.run(experiment(tracking={"report": True}), tmp_path, progress=False)
     scores = result.records[-1].peers["validation_accuracy"]
@@ -58,6 +59,7 @@ def test_the_median_peer_is_saved_and_the_report_says_so(tmp_path):
     assert torch.equal(stored.row(), stored.row(result.saved_peer))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("validation", [0.2, 0])
 def test_the_test_samples_and_the_attackers_play_no_part(validation, tmp_path):
     attack = {"clients": [0, 1], "attack": "label_flip"}
@@ -68,6 +70,7 @@ def test_the_test_samples_and_the_attackers_play_no_part(validation, tmp_path):
     assert first.saved_peer == second.saved_peer >= 2
 
 
+@pytest.mark.ci
 def test_a_regression_has_a_relative_margin(tmp_path):
     model = {"name": lambda: network(outputs=1), "loss": nn.MSELoss(), "metrics": ["r_squared"]}
     result = fedgen.run(experiment(y=X[:, :1] * X[:, 1:2], model=model), tmp_path, progress=False)
@@ -84,6 +87,7 @@ def test_private_training_samples_choose_nothing(tmp_path):
     assert fedgen.run(experiment(validation=0, privacy=privacy), tmp_path, progress=False).saved_peer is None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_earlier", [True, False])
 def test_a_finished_run_keeps_its_model(is_earlier, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:

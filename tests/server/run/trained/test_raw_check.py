@@ -50,6 +50,7 @@ class Unsaved(Net):
         return {name: value for name, value in super().state_dict(**options).items() if "layers.3" not in name}
 
 
+@pytest.mark.ci
 def test_state_that_is_not_saved_degrades_the_run_also_after_a_resume(tmp_path):
     result = run(tmp_path, Unsaved(), training={"epochs": 5})
     for each in (result, fedgen.Result.open(tmp_path), fedgen.resume(tmp_path, rounds=3)):
@@ -61,6 +62,7 @@ def test_state_that_is_not_saved_degrades_the_run_also_after_a_resume(tmp_path):
     ]
 
 
+@pytest.mark.ci
 def test_renumbered_labels_would_degrade_the_run(tmp_path, monkeypatch):
     def as_ranks(name, y, x, receiver):
         return replace(imported.imported_targets(name, y, [x], False, 5), are_ranks=False)
@@ -71,6 +73,7 @@ def test_renumbered_labels_would_degrade_the_run(tmp_path, monkeypatch):
     assert not missing(result.message, "target 3", "against 2")
 
 
+@pytest.mark.ci
 def test_scaled_bytes_would_degrade_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(imported, "samples_of", lambda x, byte_form: x / 255)
     result = run(tmp_path, Net(scale=25), TensorDataset(BYTES, Y))
@@ -127,6 +130,8 @@ HARMLESS = {
 }
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["personal"])
 @pytest.mark.parametrize("name", HARMLESS)
 def test_there_is_no_false_alarm(name, tmp_path):
     result = run(tmp_path, **HARMLESS[name])

@@ -49,6 +49,7 @@ def card_metrics(folder):
     return json.loads((folder / "card.json").read_text())["metrics"]
 
 
+@pytest.mark.ci
 def test_a_gossip_run_says_what_its_mean_model_scores(gossip, digits):
     accuracy = accuracy_of(gossip.folder, digits)
     assert gossip.saved_metrics["accuracy"] == pytest.approx(accuracy)
@@ -59,6 +60,7 @@ def test_a_gossip_run_says_what_its_mean_model_scores(gossip, digits):
         assert "fedgen export --client" in text
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("options", [{}, {"best": True}, {"client": 5}])
 def test_the_card_of_a_gossip_run_has_the_accuracy_of_the_exported_model(options, gossip, digits, tmp_path):
     exported = fedgen.export(gossip.folder, tmp_path / "exported", **options)
@@ -66,6 +68,7 @@ def test_the_card_of_a_gossip_run_has_the_accuracy_of_the_exported_model(options
     assert not {"accuracy_p10", "train_loss"} & card_metrics(exported).keys()
 
 
+@pytest.mark.ci
 def test_the_best_mean_model_is_scored_if_it_is_not_the_last(tiny, run_in, digits, tmp_path):
     attack = {"attack": {"name": "sign_flip", "scale": 20.0}, "clients": 4, "start": 2}
     result = run_in(tiny(**GOSSIP, byzantine=attack))
@@ -74,6 +77,7 @@ def test_the_best_mean_model_is_scored_if_it_is_not_the_last(tiny, run_in, digit
     assert card_metrics(exported)["accuracy"] == pytest.approx(accuracy_of(exported, digits))
 
 
+@pytest.mark.ci
 def test_a_gossip_run_that_was_never_scored_has_no_metrics_on_its_card_until_it_is_resumed(gossip, tmp_path):
     folder = shutil.copytree(gossip.folder, tmp_path / "old")
     stored = json.loads((folder / "result.json").read_text())
@@ -83,7 +87,7 @@ def test_a_gossip_run_that_was_never_scored_has_no_metrics_on_its_card_until_it_
     assert fedgen.resume(folder).saved_metrics == gossip.saved_metrics
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize("has_time", [True, False])
 def test_the_card_of_a_stopped_run_has_only_metrics_of_its_last_round(has_time, tiny, tmp_path, monkeypatch):
     if not has_time:
@@ -101,6 +105,7 @@ def test_the_card_of_a_stopped_run_has_only_metrics_of_its_last_round(has_time, 
     assert card_metrics(fedgen.export(tmp_path / "run", tmp_path / "exported")) == pytest.approx(expected)
 
 
+@pytest.mark.ci
 def test_predict_and_the_export_normalise_as_ggeur_does(tiny, run_in, digits, tmp_path):
     result = run_in(tiny(training={"wrappers": [{"name": "ggeur", "normalise": True}]}))
     exported = fedgen.export(result.folder, tmp_path / "exported")
@@ -117,11 +122,13 @@ class EvaluatesOtherInputs(LocalSgd):
         return super().evaluate(state, -x, y)
 
 
+@pytest.mark.ci
 def test_a_method_that_evaluates_another_function_than_it_saves_is_reported(tiny, run_in, digits):
     result = run_in(tiny(training={"method": f"{__name__}:EvaluatesOtherInputs", "steps": 20}))
     assert f"has accuracy {100 * accuracy_of(result.folder, digits):.2f} %" in result.message
 
 
+@pytest.mark.ci
 def test_a_model_that_cannot_be_loaded_is_a_note(tiny, run_in, monkeypatch):
     monkeypatch.setattr("fedgen.server.run.trained.scoring.LARGE_MODEL_PARAMETERS", 1)
     monkeypatch.setattr("fedgen.server.run.trained.scoring.free_bytes", lambda: 100)
@@ -130,6 +137,7 @@ def test_a_model_that_cannot_be_loaded_is_a_note(tiny, run_in, monkeypatch):
     assert not missing((result.folder / "events.jsonl").read_text(), "not scored", "loading it takes")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [

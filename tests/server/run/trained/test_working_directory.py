@@ -19,6 +19,7 @@ def enter(tmp_path, monkeypatch):
     return change_to
 
 
+@pytest.mark.ci
 def test_a_result_keeps_its_folder(enter, tiny, tmp_path):
     enter("first")
     first = run(tiny(), "run")
@@ -31,7 +32,7 @@ def test_a_result_keeps_its_folder(enter, tiny, tmp_path):
         torch.testing.assert_close(result.model().state_dict(), weights, rtol=0, atol=0)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_keeps_its_folder(enter, tiny, tmp_path):
     enter("first")
     study = sweep(tiny(), seeds=1, out="study", runs_at_once=1)
@@ -42,6 +43,7 @@ def test_a_study_keeps_its_folder(enter, tiny, tmp_path):
     assert Result.open(study.runs[0].folder).state == "completed"
 
 
+@pytest.mark.ci
 def test_an_experiment_keeps_its_files(enter, tiny):
     experiments = []
     for size in (20, 30):
@@ -54,7 +56,7 @@ def test_an_experiment_keeps_its_files(enter, tiny):
     assert run(experiments[1], "again").sha256 == expected
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_an_experiment_keeps_its_data_directory(enter, tiny):
     enter("first")
     Path("data").mkdir()

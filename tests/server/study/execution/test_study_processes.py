@@ -51,13 +51,14 @@ ours.close()
 """
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_study_runs_in_forks_and_its_runs_have_the_hash_that_they_have_alone(tmp_path: Path) -> None:
     done = forked.python(STUDY, tmp_path)
     output = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
     assert output == {"kinds": ["Fork", "Fork", "Popen"], "state": "completed", "found": True}
 
 
+@pytest.mark.ci
 def test_a_fork_holds_no_files_of_its_parent(tmp_path: Path) -> None:
     done = forked.python(FILES, tmp_path)
     assert (done.stdout, done.stderr) == ("-15\n", "")
@@ -84,6 +85,7 @@ print(json.dumps({"late": sorted(late)[:9], "drawn": len([*(study.folder / "figu
 """
 
 
+@pytest.mark.release
 def test_plotting_libraries_are_loaded_while_the_runs_execute(tmp_path: Path) -> None:
     done = forked.python(WRITING, tmp_path)
     output = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
@@ -116,6 +118,7 @@ print(json.dumps([study.state, shares]))
 """
 
 
+@pytest.mark.release
 def test_runs_share_the_cores_and_the_last_one_has_all(tmp_path: Path) -> None:
     done = forked.python(SHARES, tmp_path)
     state, shares = json.loads(done.stdout.splitlines()[-1]) if done.stdout else (done.stderr, [])

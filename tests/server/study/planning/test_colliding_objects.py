@@ -75,7 +75,7 @@ def test_functions_that_hold_different_data_are_told_apart():
     check_unchanged("aggregation.rule", objects.lookup(names[0]))
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("argument", ["list", "grid"])
 def test_each_row_equals_its_run_alone(argument, tmp_path, monkeypatch):
     play_here(monkeypatch)
@@ -96,8 +96,8 @@ def test_each_row_equals_its_run_alone(argument, tmp_path, monkeypatch):
     assert [[each.metrics["loss"] for each in study.runs] for study in studies] == [losses, losses]
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("first_is_own", [False, pytest.param(True, marks=[pytest.mark.slow, pytest.mark.exhaustive])])
+@pytest.mark.release
+@pytest.mark.parametrize("first_is_own", [False, pytest.param(True, marks=pytest.mark.release)])
 def test_a_run_is_kept_when_its_data_set_begins_or_ceases_to_collide(first_is_own, tmp_path, monkeypatch):
     def losses(wrong_counts, out):
         data = [{"train": Noisy(wrong), "test": TEST} for wrong in wrong_counts]

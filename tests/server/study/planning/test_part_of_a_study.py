@@ -83,6 +83,7 @@ def test_an_apostrophe_in_a_label_is_no_quote() -> None:
     assert parse_values("label=GGEUR's code,fedgen's form,'a, b'")[1] == ["GGEUR's code", "fedgen's form", "a, b"]
 
 
+@pytest.mark.ci
 def test_the_refusal_shows_how_to_quote_a_comma(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sweep", file, "--set", "label=near, tuned"]) == 2
     options = shlex.split(capsys.readouterr().err.rpartition("comma: ")[2])
@@ -118,6 +119,7 @@ def test_the_place_of_a_selection_takes_the_end_of_a_key() -> None:
     assert len(experiments(table, {LR: [0.2]})) == 2
 
 
+@pytest.mark.ci
 def test_several_values_leave_when_in_force_with_a_note(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     note = f"sweep.when sets {LR}, so the values that you give do not apply to label=plain\n"
     assert main(["sweep", file, "--check", "--set", f"{LR}=0.3,0.4,0.6"]) == 0
@@ -131,6 +133,7 @@ def test_several_values_leave_when_in_force_with_a_note(file: str, capsys: pytes
     assert note in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_check_counts_the_runs_and_writes_nothing(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sweep", file, "--check"]) == 0
     assert capsys.readouterr().out == "6 runs\nEvery case is valid.\n"
@@ -140,6 +143,7 @@ def test_a_check_counts_the_runs_and_writes_nothing(file: str, capsys: pytest.Ca
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["runs"] == {"planned": 6, "finished": 2}
 
 
+@pytest.mark.ci
 def test_a_check_finds_what_only_a_built_case_shows(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sweep", file, "--check", "--set", "data.clients=6,100000"]) == 2
     assert "clients=100000" in capsys.readouterr().err

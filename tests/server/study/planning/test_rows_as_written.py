@@ -39,6 +39,7 @@ def test_only_the_name_of_the_own_component_keeps_its_parameters(tables, key, va
     assert [get(each.experiment.model_dump(), f"{key}.{parameter}") for each in runs] == expected
 
 
+@pytest.mark.ci
 def test_a_stored_study_keeps_the_runs_that_lost_their_parameters(tiny, monkeypatch):
     def scales(seeds):
         study = sweep(tiny(**SCALED), out="study", grid={"byzantine.attack": ["sign_flip"]}, seeds=seeds)
@@ -54,12 +55,14 @@ def test_a_stored_study_keeps_the_runs_that_lost_their_parameters(tiny, monkeypa
         assert "byzantine.attack.scale = 1.0" in index.warnings[0]
 
 
+@pytest.mark.ci
 def test_defaults_follow_the_swept_method_as_in_a_file():
     experiment = Experiment(data={"clients": 4}, training={"method": "fedadam", "steps": 1})
     study = sweep(experiment.replace(federation={"rounds": 1}), out="study", grid={"training.method": ["scaffold"]})
     assert get(study.runs[0].config, "federation.server_optimizer.name") == "sgd"
 
 
+@pytest.mark.ci
 def test_ranges_tuples_and_arrays_are_lists(tiny):
     grid = {"training.optimizer.lr": np.logspace(-2, -1, 2), "training.steps": (np.int64(1),)}
     assert len(sweep(tiny(federation={"rounds": 1}), out="study", grid=grid, seeds=range(1, 2)).runs) == 2
@@ -69,6 +72,7 @@ def halving(round, planned_rounds):
     return 0.5 if round >= planned_rounds // 2 else 1.0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("tables", "is_continued"),
     [
@@ -92,6 +96,7 @@ def test_more_rounds_give_the_hash_of_a_run_of_that_length(tiny, tables, is_cont
     assert not study.index.warnings
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rerun_changed", [False, True])
 def test_a_private_run_is_not_started_again(tiny, tmp_path, rerun_changed):
     private = tiny(privacy={"epsilon": 2.0})
@@ -113,6 +118,7 @@ def test_a_private_candidate_is_not_started_again_beside_a_public_one(tiny, tmp_
     assert not (tmp_path / "study").exists()
 
 
+@pytest.mark.ci
 def test_a_selected_run_starts_again_under_a_schedule(tiny):
     def study():
         select = {"over": ["training.steps"], "rounds": 4}
@@ -126,6 +132,7 @@ def test_a_selected_run_starts_again_under_a_schedule(tiny):
     assert each.table().rows[0].estimates["accuracy"].mean == alone.metrics["accuracy"]
 
 
+@pytest.mark.ci
 def test_a_study_warns_of_a_run_whose_schedule_was_stretched(tiny):
     resume(sweep(tiny(**COSINE), out="study").runs[0].folder, rounds=4)
     [warning] = sweep(tiny(**COSINE, federation={"rounds": 4}), out="study").index.warnings
@@ -137,6 +144,7 @@ def failing_late(updates, round):
     return updates.mean(0)
 
 
+@pytest.mark.ci
 def test_the_earlier_result_survives_a_failed_extension(tiny, tmp_path):
     short = run(tiny(aggregation={"rule": failing_late}), "run")
     model = (short.folder / "model.safetensors").read_bytes()
@@ -147,6 +155,7 @@ def test_the_earlier_result_survives_a_failed_extension(tiny, tmp_path):
     assert (tmp_path / "run/earlier/model.safetensors").read_bytes() == model
 
 
+@pytest.mark.ci
 def test_a_run_has_no_result_while_it_gets_more_rounds(tiny, tmp_path):
     states = []
 
@@ -164,6 +173,7 @@ def test_a_run_has_no_result_while_it_gets_more_rounds(tiny, tmp_path):
     assert run(tiny(federation={"rounds": 3}), "run", resume=True).rounds == 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("rounds", "final_rounds"), [(2, 4), (3, 6)])
 def test_a_selection_uses_no_run_that_was_not_evaluated_after_its_rounds(tiny, rounds, final_rounds):
     def study(out, rounds, final_rounds, **options):
@@ -177,7 +187,7 @@ def test_a_selection_uses_no_run_that_was_not_evaluated_after_its_rounds(tiny, r
     assert str(study("study", rounds, final_rounds, rerun_changed=True)) == str(study("new", rounds, final_rounds))
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_an_automatic_evaluation_interval_does_not_divide_the_seeds_of_a_continued_study(tiny, monkeypatch):
     monkeypatch.setattr("fedgen.federation.defaults.evaluation_interval.EVALUATIONS_PER_CURVE", 1)
     for rounds, seeds in ((2, [0]), (20, [0, 1])):
@@ -188,7 +198,7 @@ def test_an_automatic_evaluation_interval_does_not_divide_the_seeds_of_a_continu
     assert "federation.evaluate_every = 10 or federation.evaluate_every = 20" in str(study)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_a_table_tells_a_measured_rate_from_the_formula_of_a_stored_run(tiny):
     def study(measure_lr, seeds):
         experiment = tiny(training={"method": "spsa", "steps": None})
@@ -208,7 +218,7 @@ def drawing_from_a_global(updates):
     return updates.mean(0) * torch.rand(1, generator=GENERATOR)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_run_inherits_no_variable_from_the_one_before_it(tiny, monkeypatch):
     monkeypatch.setattr("fedgen.server.study.runner.RunPool", RunPool)
     experiment = tiny(aggregation={"rule": drawing_from_a_global})

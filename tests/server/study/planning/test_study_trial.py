@@ -47,12 +47,14 @@ def tried(folder: Path, *settings: str) -> tuple[Any, ...]:
     )
 
 
+@pytest.mark.ci
 def test_the_first_run_of_a_study_is_executed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert tried(tmp_path) == (4, "median", 0.2, "plain")
     note = "the first run of study.toml: rule=median, lr=0.2, label=plain, proximal=0, seed=4; --set chooses another"
     assert note in capsys.readouterr().err.replace(f"{tmp_path}/", "")
 
 
+@pytest.mark.ci
 def test_settings_choose_another_run(tmp_path: Path) -> None:
     settings = ("aggregation.rule=multi_krum", "experiment.seed=7", "training.optimizer.lr=0.3")
     assert tried(tmp_path, *settings) == (7, "multi_krum", 0.3, "plain")

@@ -101,6 +101,7 @@ def test_variables_that_cannot_be_hashed_are_listed(loop):
     assert unknown == ["opaque calls open", "study_loop.LOCK holds a lock"]
 
 
+@pytest.mark.release
 def test_a_sweep_refuses_a_change_and_notes_runs_without_hashes(loop, tmp_path):
     def study(**options):
         asked = experiment(training={"fit": loop.fit}, federation={"rounds": 1})
@@ -130,6 +131,7 @@ def test_reading_the_variables_does_not_change_the_hash_of_a_partial():
     assert fingerprint(table) == before
 
 
+@pytest.mark.ci
 def test_forks_cost_no_reading_of_variables_or_data_folders(loop, tmp_path):
     (tmp_path / "study_settings/class0").mkdir(parents=True)
     asked = experiment(training={"fit": loop.fit})

@@ -47,7 +47,7 @@ def execute(folder, script, seeds, paper=PAPER):
     return subprocess.run([sys.executable, script], cwd=folder, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("scripts", "change"),
     [

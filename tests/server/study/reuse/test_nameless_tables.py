@@ -2,12 +2,14 @@
 
 import json
 
+import pytest
 from studies import SMALL, play_here
 
 from fedgen import Experiment, sweep
 from fedgen.files.keys import get
 
 
+@pytest.mark.release
 def test_more_seeds_do_not_train_the_study_again(tmp_path, monkeypatch, empty_pdfs):
     play_here(monkeypatch)
     adam = Experiment(**SMALL).replace(training={"optimizer": {"name": "adam"}})

@@ -29,6 +29,8 @@ def assert_divided(parts, total):
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["part-{}-order0-False"])
 @pytest.mark.parametrize("earlier_version", [False, True])
 @pytest.mark.parametrize("order", [*permutations((1, 2, 3))][::2])
 @pytest.mark.parametrize("name", ["part-{}", "lr2-{}-of-3"])
@@ -39,12 +41,14 @@ def test_runs_stay_in_their_part_and_new_ones_are_shared_evenly(tmp_path, earlie
     assert_divided(after.values(), 9)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("earlier_version", [False, True])
 def test_a_part_that_starts_late_takes_the_remaining_runs(tmp_path, earlier_version):
     first = begin(tmp_path / "job0", (1, 2), [0.1, 0.2, 0.3], earlier_version=earlier_version)
     assert_divided([first, begin(tmp_path / "job1", (2, 2), [0.1, 0.2, 0.3])], 6)
 
 
+@pytest.mark.ci
 def test_parts_that_cannot_see_each_other_keep_their_runs(tmp_path):
     folders = {1: tmp_path / "a" / "study", 2: tmp_path / "b" / "study"}
     before = {k: begin(folder, (k, 2), [0.1, 0.2]) for k, folder in folders.items()}
@@ -53,11 +57,13 @@ def test_parts_that_cannot_see_each_other_keep_their_runs(tmp_path):
     assert_divided(after.values(), 6)
 
 
+@pytest.mark.ci
 def test_another_array_beside_it_is_independent(tmp_path):
     first = [begin(tmp_path / f"try1-part{k}", (k, 2), [0.1, 0.2], earlier_version=True) for k in (1, 2)]
     assert [begin(tmp_path / f"try2-part{k}", (k, 2), [0.1, 0.2]) for k in (1, 2)] == first
 
 
+@pytest.mark.ci
 def test_a_further_part_without_further_runs_is_refused(tmp_path):
     begin(tmp_path / "part-1", (1, 2), [0.1, 0.2])
     with pytest.raises(SettingError, match="3/3 has nothing to do"):

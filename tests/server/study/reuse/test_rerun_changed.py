@@ -44,6 +44,7 @@ def run_ids(study):
     return {json.loads((run.folder / "environment.json").read_text())["run_id"] for run in study.selected}
 
 
+@pytest.mark.release
 def test_changed_runs_are_refused_with_their_number_and_both_remedies(edit, tiny):
     sweep(tiny(), out="study", grid=RULES)
     edit(2)
@@ -54,7 +55,6 @@ def test_changed_runs_are_refused_with_their_number_and_both_remedies(edit, tiny
     assert sweep(tiny(), out="study", grid={"aggregation.rule": RULES["aggregation.rule"][1:]}).state == "completed"
 
 
-@pytest.mark.quick
 def test_superseded_runs_stay_in_the_folder_but_in_no_table(edit, tiny, tmp_path, capsys):
     before = run_ids(sweep(tiny(), out="study", grid=RULES))
     edit(2)
@@ -68,6 +68,8 @@ def test_superseded_runs_stay_in_the_folder_but_in_no_table(edit, tiny, tmp_path
     assert run_ids(sweep(tiny(), out="study", grid=RULES, rerun_changed=True)) == run_ids(after)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["change1"])
 @pytest.mark.parametrize(
     "change", [{"training": {"steps": 2}}, {"federation": {"rounds": 1}}, {"model": {"name": "mlp"}}]
 )
@@ -80,12 +82,14 @@ def test_other_settings_supersede_all_runs(edit, tiny, tmp_path, change):
     assert str(study) == str(sweep(tiny(**change), out="new", seeds=2))
 
 
+@pytest.mark.ci
 def test_fewer_rounds_repeat_a_run_that_was_continued(edit, tiny):
     for rounds in (1, 2, 1):
         study = sweep(tiny(federation={"rounds": rounds}), out="study", rerun_changed=True)
         assert [run.rounds_run for run in study.planned] == [rounds]
 
 
+@pytest.mark.ci
 def test_superseded_runs_count_in_the_privacy_cost(edit, tiny, tmp_path, capsys):
     def private(steps):
         return tiny(privacy={"epsilon": 2.0}, training={"steps": steps})
@@ -101,12 +105,14 @@ def test_superseded_runs_count_in_the_privacy_cost(edit, tiny, tmp_path, capsys)
     assert "2 runs, 1 of them superseded" in " ".join(str(study).split())
 
 
+@pytest.mark.ci
 def test_new_private_runs_in_place_of_dropped_ones_warn_too(edit, tiny, capsys):
     for steps, warns in (([1], False), ([1, 2], False), ([1, 3], True), ([1], False)):
         sweep(tiny(privacy={"epsilon": 2.0}), out="study", grid={"training.steps": steps})
         assert ("spends privacy again" in capsys.readouterr().err) == warns
 
 
+@pytest.mark.ci
 def test_a_run_of_a_study_checks_another_run_by_that_ones_code(edit, tiny, tmp_path):
     other = run(tiny(aggregation={"rule": f"{MODULE}:first"}), "other")
     with using_identity_of_study(tmp_path / "study/runs/one", CodeIdentity(definitions={})):
@@ -114,6 +120,7 @@ def test_a_run_of_a_study_checks_another_run_by_that_ones_code(edit, tiny, tmp_p
         assert not recorded.compare_code(recorded.experiment({}), accept=False)[1].changed
 
 
+@pytest.mark.release
 def test_accepted_code_is_named_once_and_hides_no_later_edit(edit, tiny, capsys):
     sweep(tiny(), out="study", grid=RULES, seeds=1)
     edit(2)
@@ -128,6 +135,7 @@ def test_accepted_code_is_named_once_and_hides_no_later_edit(edit, tiny, capsys)
         sweep(tiny(), out="study", grid=RULES, seeds=2)
 
 
+@pytest.mark.ci
 def test_a_run_that_continues_with_accepted_code_says_so(edit, tiny):
     [stored] = sweep(tiny(aggregation={"rule": f"{MODULE}:first"}), out="study").runs
     edit(2)
@@ -135,6 +143,7 @@ def test_a_run_that_continues_with_accepted_code_says_so(edit, tiny):
     assert [row.remark for row in table_of(read_runs([stored.folder])).rows] == ["different code"]
 
 
+@pytest.mark.ci
 def test_a_study_compares_the_graph_of_a_file_but_not_its_comments(edit, tiny, tmp_path):
     def study(edges):
         (tmp_path / "graph.txt").write_text(edges)
@@ -146,7 +155,6 @@ def test_a_study_compares_the_graph_of_a_file_but_not_its_comments(edit, tiny, t
         study("0 1\n1 2\n2 0\n")
 
 
-@pytest.mark.quick
 def test_only_the_run_whose_start_weights_have_changed_is_repeated(edit, tiny, tmp_path):
     models = [run(tiny(experiment={"seed": seed})).folder / "model.safetensors" for seed in (0, 1)]
     grid = {"model.weights": models}
@@ -155,7 +163,7 @@ def test_only_the_run_whose_start_weights_have_changed_is_repeated(edit, tiny, t
     assert len(run_ids(sweep(tiny(), out="study", grid=grid, rerun_changed=True)) - before) == 1
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_stress_test_repeats_only_the_edited_rule(edit, tiny, tmp_path):
     experiment = tiny(byzantine={"clients": 1}, federation={"cohort": 12})
     options = {"rules": RULES["aggregation.rule"][:2], "attacks": ["sign_flip"], "out": "study"}
@@ -191,8 +199,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["serial", "ray"])
 def test_an_edit_of_one_rule_repeats_6_of_24_runs(edit, tmp_path, backend):
     def script(out, backend):

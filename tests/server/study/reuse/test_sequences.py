@@ -8,11 +8,8 @@ import pytest
 from paths import ROOT
 
 
-@pytest.mark.extra
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "seeds", [(0, 1), pytest.param(range(2, 12), marks=[pytest.mark.slow, pytest.mark.exhaustive])]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("seeds", [(0, 1), pytest.param(range(2, 12), marks=pytest.mark.release)])
 def test_every_row_equals_its_run_alone(seeds, tmp_path):
     helpers = ROOT / "tests" / "helpers"
     command = [sys.executable, str(helpers / "study_sequences.py"), str(tmp_path), *map(str, seeds)]

@@ -1,15 +1,12 @@
 """The runs and studies of version 0.6 are neither repeated nor refused, although it hashed objects otherwise."""
 
 import json
-import os
-import shutil
-import sys
 from argparse import Namespace
 from unittest.mock import patch
 
 import pytest
-from paths import HELPERS, ROOT
-from released_code import call, extract_code
+from paths import ROOT
+from released_code import extract_code, study_script
 from studies import SMALL, play_here
 
 from fedgen import Experiment, run, stress, sweep
@@ -18,19 +15,12 @@ from fedgen.custom.analysis.fingerprint import Hasher
 EXACT_HASHES = "ab23f343"
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.release
 @pytest.mark.parametrize(
-    ("options", "rules"), [([], 4), pytest.param(["--tokenizer"], 2, marks=pytest.mark.transformers)]
+    ("options", "rules"), [([], 4), pytest.param(["--tokenizer"], 2, marks=pytest.mark.needs("hub"))]
 )
 def test_the_unchanged_script_keeps_its_runs_and_can_add_seeds(options, rules, tmp_path, tmp_path_factory):
-    def run_ids(code, *arguments):
-        environment = os.environ | {"PYTHONPATH": str(code), "OMP_NUM_THREADS": "1", "LAB_SCALE": "2"}
-        return set(json.loads(call(sys.executable, "main.py", *options, *arguments, cwd=tmp_path, env=environment)))
-
-    shutil.copy(HELPERS / "held_objects_study.py", tmp_path / "main.py")
-    (tmp_path / "helpers.py").write_text("def clip(values, limit):\n    return values.clamp(-limit, limit)\n")
-    (tmp_path / "scale.txt").write_text("0.5")
+    run_ids = study_script(tmp_path, *options)
     stored = run_ids(extract_code(EXACT_HASHES, tmp_path_factory))
     assert len(stored) == rules + 1
     assert run_ids(ROOT) == stored
@@ -39,7 +29,7 @@ def test_the_unchanged_script_keeps_its_runs_and_can_add_seeds(options, rules, t
     assert len(with_more_seeds - stored) == rules
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_exact_references_are_kept_by_studies_stress_tests_and_resumes(tmp_path, monkeypatch):
     def closing_over(options):
         return lambda updates: options.scale * updates.mean(0)

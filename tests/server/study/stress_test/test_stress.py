@@ -51,6 +51,7 @@ def test_a_change_to_the_suite_needs_a_new_version():
     assert all(f"`{name}`" in (ROOT / "docs/reference/rules-and-attacks.md").read_text() for name in SUITE)
 
 
+@pytest.mark.ci
 def test_a_folder_keeps_its_suite_unless_a_later_attack_is_named(file, monkeypatch):
     def planned(**arguments):
         plans = []
@@ -72,7 +73,7 @@ def test_a_folder_keeps_its_suite_unless_a_later_attack_is_named(file, monkeypat
     assert planned(attacks=["suite", "gradient_ascent"]) == (4, True)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_further_rules_and_another_split_reuse_the_finished_runs(file, capsys):
     words = ["stress", file, "--attacks", "uniform,model_replacement", "--runs-at-once", "1", "--out", "out"]
     assert main([*words, "--rules", "mean"]) == 0
@@ -99,7 +100,7 @@ def test_further_rules_and_another_split_reuse_the_finished_runs(file, capsys):
     assert {record.clients.admitted for record in honest.records} == {8}
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_validation_scores_are_the_only_ones_shown(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("small.toml").write_text(FILE.replace("report = false", ""))
@@ -111,7 +112,7 @@ def test_validation_scores_are_the_only_ones_shown(tmp_path, monkeypatch, capsys
     assert "<a href" not in Path("out/stress.html").read_text()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_rule_that_cannot_run_is_reported_beside_the_others(file):
     rules = [{"name": "multi_krum", "select": 9}, "nnm+median"]
     result = fedgen.stress(file, rules=rules, attacks="none", seeds=[4, 5], runs_at_once=1)
@@ -121,14 +122,14 @@ def test_a_rule_that_cannot_run_is_reported_beside_the_others(file):
     assert " ± " in str(result)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "tables",
     [
         {"model": {"name": "mlp", "hidden": [8], "norm": "batch"}, "federation": {"cohort": 6}},
         pytest.param(
             {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}, "aggregation": {"f": 2}},
-            marks=pytest.mark.slow,
+            marks=pytest.mark.release,
         ),
     ],
     ids=["sampled cohorts", "gossip"],
@@ -163,7 +164,7 @@ def test_the_attackers_of_a_cohort_are_not_fixed_if_clients_go_offline(tiny):
     assert Threat.of(experiment).per_cohort is None
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_the_f_that_is_derived_in_gossip_is_named(tiny, tmp_path):
     gossip = tiny(federation={"mode": "gossip", "rounds": 1}, gossip={"topology": "complete"})
     result = fedgen.stress(gossip, rules=["mean", "krum"], attacks=["none"], out=tmp_path / "out", runs_at_once=1)
@@ -173,6 +174,7 @@ def test_the_f_that_is_derived_in_gossip_is_named(tiny, tmp_path):
 GOSSIP = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tables", "rule", "keeps_zero_f", "f"),
     [
@@ -191,12 +193,13 @@ def test_a_rule_has_the_same_f_with_and_without_an_attack(tables, rule, keeps_ze
     assert [settings["aggregation.f"] for (name, _), settings in cases.items() if name == rule] == [f, f]
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 def test_the_conditions_need_no_hint_when_auto_is_the_only_rule(tiny, tmp_path):
     result = fedgen.stress(tiny(), rules=["auto"], attacks=["none"], out=tmp_path / "out", runs_at_once=1)
     assert result.conditions.endswith("with seed 3.")
 
 
+@pytest.mark.ci
 def test_the_suite_takes_the_experiments_trigger_and_any_settings_of_a_rule(tiny):
     experiment = tiny(federation={"cohort": 12}, byzantine={"attack": {"name": "dba", "target": 4}, "clients": 3})
     rule = {"label": "mine", "aggregation": {"rule": "caf"}, "training.wrappers": ["worker_momentum"]}
@@ -206,6 +209,7 @@ def test_the_suite_takes_the_experiments_trigger_and_any_settings_of_a_rule(tiny
     assert settings["training.wrappers"] == ["worker_momentum"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("own", ["none", {"name": "backdoor", "target": 4}])
 def test_a_custom_backdoor_with_another_trigger_than_the_baselines_is_refused(own, tiny):
     custom = {"label": "mine", "name": "fedgen.attacks.backdoor:Backdoor", "target": 2, "share": 0.25}
@@ -216,6 +220,7 @@ def test_a_custom_backdoor_with_another_trigger_than_the_baselines_is_refused(ow
     assert (attack["target"], attack["share"]) == (2, 0.25)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["backdoor", "fedgen.attacks.backdoor:Backdoor"])
 def test_a_backdoor_that_names_the_default_trigger_shares_the_baselines(name, tiny):
     attack = {"label": "mine", "name": name, "target": 0}
@@ -245,7 +250,7 @@ def test_bad_arguments_are_refused_before_anything_runs(arguments, message, file
     assert not Path("runs").exists()
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
     strict = {"label": "strict", "aggregation.norm_limit": 10.0, "federation.min_clients": 10}
     result = fedgen.stress(file, rules=["median", strict], attacks=["uniform"], runs_at_once=1)
@@ -256,7 +261,7 @@ def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
     assert not missing(result.conclusion("median"), "could not be tested", "uniform", "undefended")
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_rounds_that_are_skipped_because_an_attack_destroyed_the_model_are_harm(file):
     attack = {"label": "huge", "name": "fedgen.attacks.noise:Uniform", "high": 1e4}
     deep = {"model": {"name": "mlp", "hidden": [32, 32]}, "training.optimizer.lr": 0.3, "federation.min_clients": 5}
@@ -267,7 +272,7 @@ def test_rounds_that_are_skipped_because_an_attack_destroyed_the_model_are_harm(
     assert "?" not in str(result)
 
 
-@pytest.mark.extra
+@pytest.mark.release
 @pytest.mark.parametrize("metric", ["accuracy", "balanced_accuracy"])
 def test_a_baseline_that_has_learned_nothing_allows_no_conclusion(file, metric):
     overrides = {"training.optimizer.lr": 1e-6, "model.metrics": [metric]}
@@ -277,6 +282,7 @@ def test_a_baseline_that_has_learned_nothing_allows_no_conclusion(file, metric):
     assert 'class="state completed"' not in result.page.read_text()
 
 
+@pytest.mark.release
 def test_a_stress_test_starts_from_a_finished_run_and_its_partition(file):
     changes = {"data.partition": "dirichlet", "data.validation": 0.0, "aggregation.rule": "mean"}
     trained = fedgen.run(fedgen.load_experiment(file, changes), "trained", text=Path(file).read_text())
@@ -292,6 +298,7 @@ def test_a_stress_test_starts_from_a_finished_run_and_its_partition(file):
         fedgen.stress(trained.folder)
 
 
+@pytest.mark.ci
 def test_built_in_attacks_take_parameters_and_a_new_goal_gets_its_own_baseline(tiny):
     attacks = [
         {"name": "alie", "z": 1.5},
@@ -309,6 +316,7 @@ def test_built_in_attacks_take_parameters_and_a_new_goal_gets_its_own_baseline(t
         plan_cases(tiny(), [], [{"name": "alie", "zz": 1}], False)
 
 
+@pytest.mark.release
 def test_the_table_and_the_figure_separate_attacks_from_rules(file):
     flip = {"name": "label_flip", "source": 3, "target": 8, "label": "flip"}
     huge = {"name": "sign_flip", "scale": 1e9, "label": "huge_flip"}

@@ -16,7 +16,6 @@ def hits(outputs, y):
     return (outputs.argmax(1) == y).float()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("metric", "points", "is_lower"),
     [
@@ -47,7 +46,7 @@ def test_an_undeclared_direction_follows_the_name_or_else_the_training(metric, p
     assert is_lower_better(metric, run, SimpleNamespace(metric="")) == is_lower
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_a_guessed_direction_has_a_warning_whose_remedy_works(tiny, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("fedgen.server.study.study.Study.write", lambda study: None)  # plots take seconds
     monkeypatch.setattr("fedgen.server.study.stress_test.stress.write_for_paper", lambda result, runs: None)

@@ -103,6 +103,7 @@ def passed(
     return made, dx, slopes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("make", "shape"), EACH_CASE, ids=range(len(EACH_CASE)))
 @given(b=st.integers(1, 4), seed=st.integers(0, 99))
 def test_layer_matches_torch(make: Callable[[], nn.Module], shape: tuple[int, ...], b: int, seed: int) -> None:

@@ -75,7 +75,7 @@ def records(result: Result) -> list[dict[str, Any]]:
 # Paces and inboxes.
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_stragglers_train_less_often(run_in: Callable[..., Result]) -> None:
     slow_experiment = ticking(federation={"rounds": 120}, virtual_time={"stragglers": 0.25, "slowdown": 3.0})
     result = run_in(slow_experiment)
@@ -98,7 +98,7 @@ def test_stale_messages_get_lower_weights() -> None:
     assert heard.sum() == 1.25
 
 
-@pytest.mark.extra
+@pytest.mark.release
 def test_every_peer_trains_at_its_own_pace_and_merges_once_all_neighbours_have_sent(
     run_in: Callable[..., Result],
 ) -> None:
@@ -114,6 +114,7 @@ def test_every_peer_trains_at_its_own_pace_and_merges_once_all_neighbours_have_s
     assert result.metrics["accuracy"] > 0
 
 
+@pytest.mark.ci
 @given(seed=st.integers(0, 10_000), ticks=st.integers(1, 12))
 @settings(max_examples=100)
 def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ticks: int) -> None:
@@ -131,6 +132,7 @@ def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ti
     )
 
 
+@pytest.mark.ci
 @given(seed=st.integers(0, 10_000))
 @settings(max_examples=100)
 def test_removing_deliveries_frees_their_unreferenced_messages(seed: int) -> None:
@@ -184,6 +186,7 @@ def _tick_state(generator: np.random.Generator, deliveries: int, ticks: int) -> 
     )
 
 
+@pytest.mark.ci
 @given(seed=st.integers(0, 1000))
 @settings(max_examples=100)
 def test_entries_are_those_of_the_dense_matrix(seed: int) -> None:
@@ -197,6 +200,7 @@ def test_entries_are_those_of_the_dense_matrix(seed: int) -> None:
 NETWORK = network_of(ticking()).matrix(0)
 
 
+@pytest.mark.release
 def test_peers_that_pull_get_closer_to_each_other_than_peers_whose_messages_are_lost(tmp_path: Path) -> None:
     pulled, alone = (
         run(ticking("pull", federation={"rounds": 60}, faults={"loss": loss}), tmp_path / str(loss))
@@ -224,6 +228,8 @@ class Recorded(SerialPool):
         return iter(results)
 
 
+@pytest.mark.ci
+@pytest.mark.release(unless=["pull"])
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_recorded_trace_replays_to_the_same_bits(
     variant: str, tmp_path: Path, fingerprint: Callable[[Any], str]
@@ -246,6 +252,7 @@ def test_a_recorded_trace_replays_to_the_same_bits(
 # Lies and errors.
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("attack", ["garbage", "ipm", "zeros"])
 def test_attackers_attack_in_virtual_time_too(attack: str, run_in: Callable[..., Result]) -> None:
     result = run_in(ticking(byzantine={"attack": attack, "clients": [3]}, aggregation=ROBUST))

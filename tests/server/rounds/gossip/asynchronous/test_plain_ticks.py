@@ -56,7 +56,7 @@ def plain_ticks(protocol, delay, durations):
     return models, history
 
 
-@pytest.mark.extra
+@pytest.mark.ci
 @pytest.mark.parametrize(("protocol", "delay"), [("push", 2), ("pull", 2), ("push_pull", 0)])
 def test_asynchronous_gossip_equals_the_plain_loop(protocol, delay, run_in):
     speeds = {"training_ticks": [2, 2], "stragglers": 0.34, "slowdown": 2.2}
@@ -74,6 +74,7 @@ def test_asynchronous_gossip_equals_the_plain_loop(protocol, delay, run_in):
         assert record.staleness == (pytest.approx(np.mean(ages)) if ages else None)
 
 
+@pytest.mark.ci
 def test_the_training_loss_is_the_weighted_mean_of_the_honest_clients(run_in):
     byzantine = {"clients": [2], "attack": "sign_flip"}
     tables = {"federation": {"rounds": 1, "cohort": CLIENTS}, "aggregation": {"weights": "samples"}}
@@ -82,6 +83,7 @@ def test_the_training_loss_is_the_weighted_mean_of_the_honest_clients(run_in):
     assert_close(record.metrics["train_loss"], np.average([loss_of(INITIAL, k) for k in honest], weights=SIZES[honest]))
 
 
+@pytest.mark.ci
 def test_a_robust_run_stops_by_the_median_training_loss(run_in):
     federation = {"rounds": 2, "cohort": 5, "stop": {"on": "train_loss", "patience": 1}}
     result = run_in(small_experiment(federation=federation, aggregation={"rule": "median"}))
@@ -89,6 +91,7 @@ def test_a_robust_run_stops_by_the_median_training_loss(run_in):
     assert_close(result.records[0].metrics["train_loss"], np.median(losses))
 
 
+@pytest.mark.ci
 def test_the_metrics_of_gossip_summarise_the_honest_peers(run_in):
     byzantine = {"clients": [2], "attack": "sign_flip"}
     result = run_in(small_experiment(gossip=GOSSIP, byzantine=byzantine, federation={"rounds": 1}))

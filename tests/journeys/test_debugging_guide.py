@@ -9,6 +9,8 @@ import pytest
 from documents import fences, shape_of
 from paths import ROOT
 
+pytestmark = pytest.mark.ci
+
 (BLOCK,) = fences((ROOT / "docs/howto/debugging.md").read_text("utf-8"), "console")
 MESSAGES = dict(re.findall(r"^\$ (.+)\n(.+)", BLOCK.text, re.MULTILINE))
 
@@ -25,11 +27,10 @@ FILES = {
 }
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("command", MESSAGES, ids=lambda command: command.split()[2])
 def test_the_command_prints_the_documented_message(command: str, tmp_path: Path) -> None:
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
-    done = forked.python(f"sys.exit(fedgen.server.cli.main({shlex.split(command)[1:]}))", tmp_path)
+    done = forked.command(tmp_path, *shlex.split(command)[1:])
     assert any(re.fullmatch(shape_of(MESSAGES[command]), line) for line in done.stderr.splitlines()), done.stderr
     assert "nn.Flatten()" not in done.stderr, "the module already flattens its samples"

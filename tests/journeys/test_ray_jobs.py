@@ -16,8 +16,9 @@ from fedgen.server.store.run_folder import read_object
 PYTHON = os.environ.get("FEDGEN_JOBS_PYTHON", "")
 
 pytestmark = [
-    pytest.mark.skipif(not PYTHON, reason="FEDGEN_JOBS_PYTHON names no Python with ray[default]; see `make extratest`"),
-    pytest.mark.cluster,
+    pytest.mark.ci,
+    pytest.mark.skipif(not PYTHON, reason="FEDGEN_JOBS_PYTHON names no Python with ray[default]; see `make extras`"),
+    pytest.mark.needs("cluster"),
     pytest.mark.usefixtures("nodes"),
 ]
 
@@ -30,8 +31,6 @@ tracking = { report = false }
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_job_runs_an_experiment_and_a_sweep_on_the_workers(tmp_path: Path) -> None:
     """The head has one CPU, which the two concurrent runs of the sweep use in turns."""
     (tmp_path / "project").mkdir()

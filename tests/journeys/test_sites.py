@@ -1,4 +1,4 @@
-"""docs/howto/sites.md can be followed by the person at the server and those at the participants, word for word."""
+"""Sites on a real SuperLink. The person at the server and those at the sites can follow docs/howto/sites.md."""
 
 import re
 import shutil
@@ -9,18 +9,40 @@ from socket import create_server
 
 import pytest
 from documents import commands, fences, shape_of
+from heads import wait_for_port
 from paths import ROOT
 from site_tables import write_table
 from sites import NAMES
+from sockets import listening
+from superlink_runs import experiment, studies  # noqa: F401
 
 from benchmarks.helpers.superlink import Study, wait
+from fedgen import run
 from fedgen.plugins.sites.server.agreement import own_samples
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server.experiment_file import load_experiment
 
-pytestmark = [pytest.mark.slow, pytest.mark.participants]
+pytestmark = [pytest.mark.ci, pytest.mark.needs("superlink")]
 
 DIGEST = re.compile(r"\b[0-9a-f]{16}\b")
+
+
+def test_two_sites_reach_the_model_of_the_simulation(studies: list[Study], tmp_path: Path) -> None:
+    asked, names = experiment(data={"clients": 2}), NAMES[:2]
+    study = Study(tmp_path, asked, names)
+    studies.append(study)
+    study.link()
+    for name in names:
+        study.join(name)
+    wait_for_port(study.port)
+    wait(lambda: study.fedgen("sites", "status", "--sites", str(study.sites)).count("connected since") == len(names))
+    study.run("played")
+    expected = run(asked, tmp_path / "simulated")
+    wait(lambda: study.rounds("played") > 0, "no round was played")
+    opened = {name: listening([process.pid]) for name, process in study.processes.items()}
+    assert opened == {"link": {("127.0.0.1", study.port)}, **{name: set() for name in (*names, "played")}}
+    assert study.ended("played") == 0, study.said("played")
+    assert study.result("played")["sha256"] == expected.sha256
 
 
 class Followed(Study):

@@ -9,6 +9,8 @@ import pytest
 from documents import fences
 from paths import ROOT
 
+pytestmark = pytest.mark.ci
+
 RECIPES = {
     fence.text.partition("\n")[0].removeprefix("# "): fence.text
     for page in ("CONTRIBUTING.md", "docs/components.md")
@@ -39,7 +41,6 @@ print(json.dumps([accuracy({"rule": "mean"}), accuracy({"rule": "medoid", "f": 3
 """
 
 
-@pytest.mark.extra
 def test_the_rule_of_the_first_change_withstands_an_attack(tmp_path: Path) -> None:
     mean, medoid = printed_after("fedgen/aggregation/medoid.py", UNDER_ATTACK, tmp_path)
     assert mean < 0.5 < 0.8 < medoid
@@ -75,7 +76,6 @@ print(json.dumps(float((trained - second).norm() / (second - first).norm())))
 """
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     "training",
     [
