@@ -315,7 +315,7 @@ def test_the_frechet_distance_uses_the_users_encoder():
     encoder = nn.Sequential(nn.Flatten(), nn.Linear(16, 1))
     found = fedgen.evaluate_samples(synthetic, real, test, classifiers=["knn"], encoder=encoder)["frechet"]
     first, second = (encoder(x).detach().double() for x, _ in (real, synthetic))
-    expected = ((first.mean() - second.mean()) ** 2 + (first.std() - second.std()) ** 2) / first.square().mean()
+    expected = (first.mean() - second.mean()) ** 2 + (first.std() - second.std()) ** 2
     assert found == pytest.approx(float(expected), rel=1e-3)
 
 

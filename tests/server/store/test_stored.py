@@ -170,9 +170,10 @@ def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[...,
 
 
 @pytest.mark.ci
-def test_a_stored_study_opens_and_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_stored_study_opens_and_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """Its runs are kept, and their names are those of the same settings today."""
     folder = copied("c6ccffd/study", tmp_path)
+    monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path / "data"))
     study = Study.open(folder)
     assert [(each.state, each.folder.parent.parent) for each in study.runs] == [("completed", folder)] * 2
     assert main(["compare", str(folder)]) == 0
