@@ -57,7 +57,13 @@ def arrays(folder, x, y):
 def texts(folder, x, y):
     lines = [f"this is text {int(row[0])},{'ab'[label]}" for row, label in zip(x, y, strict=True)]
     (folder / "texts.csv").write_text("\n".join(["text,category", *lines]))
-    return {"name": "tokenised", "tokenizer": "byte_pairs", "train": str(folder / "texts.csv")}
+    parameters = {"files": [f"{folder / 'texts.csv'}:text"], "pairs": 20}
+    return {
+        "name": "tokenised",
+        "tokenizer": "byte_pairs",
+        "parameters": parameters,
+        "train": str(folder / "texts.csv"),
+    }
 
 
 def images(folder, x, y):
