@@ -14,7 +14,7 @@ from types import CodeType, FunctionType, MethodType
 
 from torch import nn
 
-from fedgen.custom.analysis.bytecode import walk_code
+from fedgen.custom.analysis.bytecode import instructions_of, walk_code
 from fedgen.custom.origin import closure_values
 
 CHANGING_METHODS = frozenset({"add", "append", "clear", "extend", "insert", "pop", "remove", "setdefault", "update"})
@@ -64,7 +64,7 @@ class AttributeUse:
         return use
 
     def _add(self, code: CodeType) -> None:
-        steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+        steps = [each for each in instructions_of(code) if each.opname != "EXTENDED_ARG"]
         item_assignments = {_start_of(each) for each in steps if each.opname in ("STORE_SUBSCR", "DELETE_SUBSCR")}
         may_look_up = not {"getattr", "hasattr"}.isdisjoint(code.co_names)
         for step, following in pairwise(steps):
@@ -101,7 +101,7 @@ def _helpers_in(function: FunctionType, code: CodeType) -> list[FunctionType]:
 
 
 def _multiplies(code: CodeType) -> bool:
-    return not PRODUCTS.isdisjoint(code.co_names) or any(each.argrepr == "@" for each in dis.get_instructions(code))
+    return not PRODUCTS.isdisjoint(code.co_names) or any(each.argrepr == "@" for each in instructions_of(code))
 
 
 def _named_objects(function: FunctionType, code: CodeType, module: nn.Module) -> Iterator[object]:
