@@ -10,33 +10,25 @@ from fedgen.clients.project.imports import SnapshotLoader, has_other_code
 from fedgen.custom.origin import is_library_file, is_user_code
 from fedgen.files.shared.outages import with_retries
 
-_LIBRARY_SUBMODULES: dict[str, object] = {}
-"""The modules that were found within libraries. There are thousands, and only their packages are examined again."""
-
-_LIBRARIES: dict[str, object] = {}
-"""The file that each of those packages had."""
+_LIBRARY_MODULES: dict[str, tuple[object, dict[str, object], str]] = {}
+"""The modules of libraries, with their namespaces and files. There are thousands, so each is examined only once."""
 
 
 def user_module_files() -> Iterator[tuple[str, Path]]:
     """Yield the imported modules that are neither installed nor part of fedgen, dependencies first."""
-    modules = sys.modules.copy()  # another thread may import meanwhile
-    if any(_file_of(modules.get(name)) != file for name, file in _LIBRARIES.copy().items()):
-        _LIBRARY_SUBMODULES.clear()  # a library was reloaded from another place, such as the user's clone
-        _LIBRARIES.clear()
-    for name, module in modules.items():
-        if _LIBRARY_SUBMODULES.get(name) is module or (file := _file_of(module)) is None:
+    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
+        if name in _LIBRARY_MODULES:
+            known_module, namespace, known_file = _LIBRARY_MODULES[name]
+            # A reload keeps the module, but may read it from another place, such as the user's clone.
+            if known_module is module and "__file__" in namespace and namespace["__file__"] == known_file:
+                continue
+        namespace = getattr(module, "__dict__", {})
+        if not isinstance(file := namespace.get("__file__"), str):
             continue
-        package = name.partition(".")[0]
-        if package != name and (package == "fedgen" or is_library_file(file)):
-            _LIBRARIES.setdefault(package, _file_of(modules.get(package)))
-            _LIBRARY_SUBMODULES[name] = module
-        elif name not in ("__main__", "__mp_main__", "fedgen") and _is_user_source(file):
+        if name.partition(".")[0] == "fedgen" or is_library_file(file):
+            _LIBRARY_MODULES[name] = module, namespace, file
+        elif name not in ("__main__", "__mp_main__") and _is_user_source(file):
             yield name, Path(os.path.abspath(file))
-
-
-def _file_of(module: object) -> str | None:
-    file = getattr(module, "__dict__", {}).get("__file__")
-    return file if isinstance(file, str) else None
 
 
 def _is_user_source(file: str) -> bool:

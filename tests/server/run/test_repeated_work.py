@@ -103,6 +103,22 @@ def test_a_combination_follows_the_environment(monkeypatch):
     assert "RAY_USE_TLS" in "".join(find_conflicts(experiment))
 
 
+def test_a_module_that_is_reloaded_from_a_clone_without_its_package_becomes_the_users(tmp_path, monkeypatch):
+    """The modules of a namespace package can move in this way."""
+    for home in ("site-packages", "clone"):
+        (tmp_path / home / "spread").mkdir(parents=True)
+        (tmp_path / home / "spread" / "nets.py").touch()
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    nets = import_module("spread.nets")
+    for name in ("spread", "spread.nets"):  # so that both are removed after the test
+        monkeypatch.setitem(sys.modules, name, sys.modules.pop(name))
+    assert "spread.nets" not in dict(user_module_files())
+
+    monkeypatch.syspath_prepend(tmp_path / "clone")
+    reload(nets)
+    assert dict(user_module_files())["spread.nets"] == tmp_path / "clone" / "spread" / "nets.py"
+
+
 def test_a_library_that_is_reloaded_from_a_clone_becomes_the_users(tmp_path, monkeypatch):
     for home in ("site-packages", "clone"):
         (tmp_path / home / "cloned").mkdir(parents=True)
