@@ -352,7 +352,6 @@ def test_every_kind_of_garbage_is_rejected_with_its_reason(
 
 
 @pytest.mark.ci
-@pytest.mark.release(unless=["cs_plus", "learned_weights", "meamed", "monna", "normalised_mean", "phocas"])
 @pytest.mark.parametrize("rule", members("rule"))
 def test_no_rule_sees_any_garbage(
     rule: str, parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]

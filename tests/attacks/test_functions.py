@@ -237,7 +237,7 @@ def test_an_error_in_the_attack_is_no_verdict_but_one_in_the_rule_is(attacked, t
     assert "AssertionError" in result.verdict("mine:brittle", "large").reason
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path):
     experiment = attacked("none", byzantine={})
     from mine import flip

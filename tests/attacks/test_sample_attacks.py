@@ -32,7 +32,7 @@ def fit(model, loader, context):
         optimizer.step()
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"fit": fit}], ids=["compute_loss", "fit"])
 def test_a_function_poisons_the_attackers_and_is_scored_on_what_it_changes(training, run_in):
     result = run_in(experiment(training=training, byzantine={"attack": {"name": stripe, "share": 1}, "clients": [1]}))

@@ -375,7 +375,7 @@ INSIDE_THE_BOX = ("median", "trimmed_mean")
 """Rules whose result stays between the least and the largest honest value of every coordinate."""
 
 
-@pytest.mark.release(only=["auto", "centred_clipping", "geometric_median", "voices"])
+@pytest.mark.ci
 def test_f_attackers_do_not_move_a_robust_rule_far(rule: Rule, request: pytest.FixtureRequest) -> None:
     """|A - mean_H| <= (1 + 2 (n - f) / (n - 2 f)) max_i |g_i - mean_H|, the geometric median's bound; the mean leaves.
 

@@ -68,7 +68,6 @@ def test_state_on_the_gpu_is_saved_and_resumed(in_memory_bytes, on_gpu, gpu, tmp
     assert outcome(resume(tmp_path / "run", rounds=5)) == expected
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("cause", ["another process", "out of memory"])
 def test_state_leaves_a_gpu_that_gets_full(cause, on_gpu, tmp_path, monkeypatch):
     expected, _ = counted_run(on_gpu("auto", rounds=4), tmp_path / "whole")

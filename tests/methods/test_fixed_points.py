@@ -128,7 +128,7 @@ def test_scaffold_reaches_the_optimum_for_any_cohort(weights: str, cohort: int, 
     assert gradient(model_of(result), shares_of(weights)) < 1e-5
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 def test_feddyn_reaches_the_optimum_with_a_part_of_the_clients(weights: str, played: Callable[..., Result]) -> None:
     result = played(
@@ -213,7 +213,7 @@ def test_federated_averaging_converges_to_where_its_updates_cancel(
     )
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_fedprox_converges_to_where_its_updates_cancel(played: Callable[..., Result]) -> None:
     """A step contracts the way to (a_i b_i + mu w) / (a_i + mu) by 1 - lr (a_i + mu)."""
     mu = 0.7

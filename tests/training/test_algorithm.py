@@ -231,7 +231,7 @@ def keeps_a_personal_model(model, loader, context):
             context.personal_model[3].bias[0] += 100
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_personal_model_comes_back_and_is_evaluated_and_exported(run_in, tmp_path):
     result = run_in(experiment({"fit": keeps_a_personal_model}))
     assert SEEN == [None, 2, 3]
@@ -312,13 +312,7 @@ def test_the_aggregate_may_be_changed_under_differential_privacy(run_in):
     assert run_in(experiment({"server": halves}, **PRIVATE)).privacy is not None
 
 
-@pytest.mark.release(
-    unless=[
-        "training2-tables2-training.fit.* a table with that as its name",
-        "training3-tables3-training.server .* it needs a server",
-        'training4-tables4-set training.method = "sgd"',
-    ]
-)
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("training", "tables", "message"),
     [

@@ -87,7 +87,7 @@ def test_training_agrees_with_plain_torch(create, keep, engine, tmp_path):
     torch.testing.assert_close(run(given, tmp_path).model().state_dict(), net.state_dict(), atol=1e-5, rtol=1e-4)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_clients_keep_their_own_state_also_after_a_resume(tmp_path):
     settings = {"clients": 3, "keep_optimizer": True}
     ours = run(experiment({"name": "sgd", "lr": 0.05, "momentum": 0.5}, **settings), tmp_path / "ours")

@@ -160,7 +160,7 @@ def test_trusted_samples_neither_validate_nor_belong_to_clients_or_the_rule(tiny
     assert torch.equal(together, Federation(tiny(data=ON["data"])).validation_indices)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.usefixtures("short")
 def test_a_resumed_run_has_the_same_hash(tiny: Tiny, run_in: RunIn, tmp_path: Path) -> None:
     experiment = tiny(**ON, federation={"rounds": 3}, runtime={"checkpoint_every": 1})

@@ -39,7 +39,7 @@ def block_of(federation, clients, round):
     return federation.block(torch.tensor(clients), federation.method.initial_state(0)["model"], {}, round)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_synthetic_samples_have_the_classes_that_a_client_lacks(mixed, tiny):
     federation = Federation(mixed(share=0.4))
     real, block = block_of(Federation(tiny(data=TWO_CLASSES)), [0, 3], 0), block_of(federation, [0, 3], 0)
@@ -105,7 +105,7 @@ def test_a_missing_generator_and_an_epsilon_are_refused(mixed, run_in, tmp_path)
         run_in(mixed(privacy={"epsilon": 3.0}))
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_run_resumes_only_with_its_generator(mixed, gan, run_in, tmp_path):
     own = shutil.copytree(gan, tmp_path / "gan")
     short = run_in(mixed(own), "short")

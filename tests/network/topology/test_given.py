@@ -78,7 +78,7 @@ def test_peers_mix_as_the_user_says(topology, gossip, expected, run_in):
     np.testing.assert_allclose(mixing_of(run_in(marked(topology, **gossip))), expected, atol=1e-6)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", ["serial", "processes"])
 def test_a_function_gives_a_graph_or_a_matrix_for_each_round(backend, tmp_path):
     turns = [nx.star_graph(NAMES), MATRIX, nx.Graph([(0, 1)])]

@@ -113,7 +113,7 @@ def test_a_seed_has_one_hash_serially_and_on_workers(run, app_settings):
     assert "code" not in serial.records[0].metrics, "the status of a legacy reply is no metric"
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("app_settings", [{}, LEGACY])
 def test_a_rule_stops_an_attack(run, app_settings):
     attacked = {**app_settings, "byzantine.attack": {"name": "sign_flip", "scale": 4.0}, "byzantine.clients": [4]}
@@ -201,7 +201,7 @@ def test_a_slow_server_app_is_not_taken_to_wait_for_nodes(run, monkeypatch):
     assert run(LEGACY).state == "completed"
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_queries_are_rounds_whose_replies_decide_the_hash(run):
     survey = {"training.method.server_app": "copied_app:surveyor"}
     result = run(survey)
@@ -210,17 +210,6 @@ def test_queries_are_rounds_whose_replies_decide_the_hash(run):
 
 
 @pytest.mark.ci
-@pytest.mark.release(
-    unless=[
-        "settings0-config0-poisons training data",
-        "settings1-config1-privacy.epsilon.*does not control",
-        "settings2-config2-its ServerApp runs the rounds",
-        "settings11-config11-evaluate_every = 2 has no effect",
-        "settings12-config12-noise is the string '0.1,0.2'",
-        "settings13-config13-nodes is the string 'False'",
-        "settings14-config14-no key 'noice'.*'noise'",
-    ]
-)
 @pytest.mark.parametrize(
     ("settings", "config", "message"),
     [

@@ -50,7 +50,7 @@ def rows() -> dict[str, np.ndarray[Any, Any]]:
     return {name: np.array([row[name] for row in table]) for name in table[0]}
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_answers_match_the_pooled_table(tmp_path: Path) -> None:
     table = rows()
     age, pressure = (table[name].astype(float) for name in ("age", "pressure"))

@@ -117,7 +117,6 @@ def test_precisions_still_inherit_after_a_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.release(unless=["errors where bits may differ"])
 @pytest.mark.parametrize("around", AROUND)
 def test_the_callers_torch_settings_do_not_change_the_hash(around: str, tmp_path: Path) -> None:
     expected = run(small(), tmp_path / "plain")

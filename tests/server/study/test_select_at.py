@@ -48,7 +48,7 @@ def end_times(folder: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in folder.glob("runs/*/result.json")}
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_candidates_run_at_one_place_and_winners_everywhere(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     done = study(tmp_path, [0.001, 0.1])
     assert done.state == "completed"

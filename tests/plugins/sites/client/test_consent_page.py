@@ -46,7 +46,7 @@ def test_the_page_states_the_noise_and_its_privacy_cost(site: Site, tmp_path: Pa
     assert words["How often"].startswith("100 times")
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_the_page_names_the_changes_since_the_last_accepted_experiment(site: Site) -> None:
     assert "first experiment" in explained(site, **PRIVATE)["What is new"]
     offer = sites.offer_to(sites.NAMES, **PRIVATE)

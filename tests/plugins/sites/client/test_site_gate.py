@@ -236,7 +236,6 @@ def test_numbers_from_the_server_are_validated(
 
 
 @pytest.mark.ci
-@pytest.mark.release(unless=["aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"])
 @pytest.mark.parametrize(
     "run_id", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
 )

@@ -71,7 +71,7 @@ def test_another_experiment_does_not_reduce_the_spent_budget(stored: Path) -> No
     assert not missing(server.reply["refused"], "earlier runs", "epsilon of 1,")
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_killed_server_gets_the_noise_that_it_got_before(joined: Any, tmp_path: Path) -> None:
     """The run ends as if nothing had happened: with all rounds, and the epsilon that was promised."""
     asked = experiment(privacy={"epsilon": 1.0, "unit": "sample"}, training={"steps": 2})

@@ -61,7 +61,8 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.release
+@pytest.mark.ci
+@pytest.mark.release(unless=["mean", "variance correction"])
 @pytest.mark.parametrize("tables", CASES.values(), ids=CASES)
 def test_peers_reach_the_models_of_the_simulation(tables: Any, joined: Any, tmp_path: Path) -> None:
     asked = experiment(**{**RING, **tables})
@@ -85,7 +86,7 @@ def test_sites_get_the_edges_of_a_directed_graph_file(joined: Any, tmp_path: Pat
     assert torch.equal(own_model(transport, sites.NAMES[0]), models(tmp_path / "simulated")[0])
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_gossip_resumes_after_all_processes_have_died(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     run(asked.replace(federation={"rounds": 5}), tmp_path / "simulated")
@@ -203,7 +204,7 @@ def test_only_its_receiver_can_decrypt_a_message(message: bytes, changed: str) -
         verify_and_decrypt(**{**given, changed: wrong[changed]})
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_server_that_substitutes_its_own_key_is_detected(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -219,7 +220,7 @@ def test_a_server_that_substitutes_its_own_key_is_detected(joined: Any, tmp_path
         played(asked, tmp_path, sites.sites_file(tmp_path))
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_peer_can_use_its_model(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     transport = joined(sites.shared_out(asked, tmp_path))

@@ -212,7 +212,7 @@ LEAVES: dict[str, tuple[dict[str, tuple[int, str]], list[int], list[int]]] = {
 """{who leaves: the round and the step}, how many updates came in each round, and which rounds were skipped."""
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("case", LEAVES)
 def test_a_site_may_drop_out_at_any_step_and_return(case: str, joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
@@ -274,7 +274,7 @@ def test_every_step_is_answered_again_where_the_answer_was_lost(joined: Joining,
     assert found.sha256 == run(experiment(**SECURE), tmp_path / "simulated").sha256
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_killed_server_gets_no_second_sum_over_other_sites(joined: Joining, tmp_path: Path) -> None:
     """The round in which it died is skipped, and the run goes on."""
     transport = joined(sites.shared_out(experiment(), tmp_path))
@@ -306,7 +306,7 @@ def test_a_killed_server_gets_no_second_sum_over_other_sites(joined: Joining, tm
     assert any("was aggregated over other sites before" in reason for reason in reasons)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_the_server_has_no_numbers_of_a_single_participant(joined: Joining, tmp_path: Path) -> None:
     """Neither on their way nor in its folder, where they would be with plain sums."""
 

@@ -70,7 +70,7 @@ def refusal(answer: Answer | str) -> str:
     return str(answer.reply["refused"])
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_each_site_sees_its_own_metrics_beside_the_mean_of_all(study: Study) -> None:
     result = study.play(tracking={"report": True})
     for metric in ("accuracy", "loss"):
@@ -85,7 +85,7 @@ def test_each_site_sees_its_own_metrics_beside_the_mean_of_all(study: Study) -> 
     assert "cannot be understood" not in (result.folder / "report.html").read_text()
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_the_server_sees_no_single_sites_metrics(study: Study) -> None:
     folder = study.play().folder
     heard = [each.message + json.dumps(each.reply).encode() for _, _, each in study.last if isinstance(each, Answer)]
@@ -123,7 +123,7 @@ def test_a_site_that_gets_the_model_later_receives_the_mean_of_the_others(study:
     assert common_of(study.transport, "chur").facts["metrics"]["client_accuracy"] == result.metrics["client_accuracy"]
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_single_site_gives_no_mean(study: Study) -> None:
     result = study.play(lambda name, request, ask: ask(name, request) if name == "bern" else "it is not connected")
     assert "client_accuracy" not in result.metrics
@@ -142,13 +142,13 @@ def test_a_metric_that_one_site_lacks_is_not_reported(study: Study) -> None:
     assert result.metrics.get("client_auc") is None
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_nothing_is_evaluated_under_a_target_epsilon(study: Study) -> None:
     study.play(privacy={"sums": "secure", "unit": "sample", "epsilon": 8.0})
     assert not study.last
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_other_evaluation_requests_are_refused(study: Study) -> None:
     def server(name: str, request: Request, ask: Callable[[str, Request], Answer | str]) -> Answer | str:
         if not measures(request):
@@ -166,7 +166,7 @@ def test_other_evaluation_requests_are_refused(study: Study) -> None:
     assert "client_accuracy" in study.play(server).metrics
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_server_that_sends_one_site_another_model_learns_nothing(study: Study) -> None:
     """It would know what the others say of a model of zeros."""
     result = study.play(
@@ -175,7 +175,7 @@ def test_a_server_that_sends_one_site_another_model_learns_nothing(study: Study)
     assert "client_loss" not in result.metrics
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_server_gets_no_second_sum_without_one_site(study: Study) -> None:
     first = study.play()
     assert "client_accuracy" in first.metrics

@@ -46,7 +46,8 @@ from fedgen.wire import encode, unbundle
 pytestmark = pytest.mark.usefixtures("brief_features")
 
 
-@pytest.mark.release
+@pytest.mark.ci
+@pytest.mark.release(unless=["ggeur", "spsa"])
 @pytest.mark.parametrize("case", in_ci(CASES, *(CASES.keys() - {"servergen"})))
 def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[case])
@@ -82,7 +83,7 @@ def test_samples_for_validation_are_the_servers_own(joined: Joining, tmp_path: P
     assert not missing(events(tmp_path / "sites", "note")[-1]["reason"], "for validation", "--sites")
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_an_answer_that_comes_twice_counts_once(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     expected = run(asked, tmp_path / "simulated")
@@ -123,7 +124,7 @@ def test_spsa_keeps_the_formula_at_sites_and_says_so(joined: Joining, tmp_path: 
     assert "does not measure its learning rate" in (found.folder / "events.jsonl").read_text()
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_spsa_sends_no_model(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": "spsa", "steps": None}, federation={"rounds": 6})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -139,7 +140,7 @@ def test_spsa_sends_no_model(joined: Joining, tmp_path: Path) -> None:
     assert max(sizes[-9:]) < 500
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["scaffold", "ditto", "spsa"])
 def test_a_run_resumes_after_server_and_sites_have_died(name: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[name])
@@ -163,7 +164,7 @@ def without_chur_until_round_2(transport: MemoryTransport) -> MemoryTransport:
     return transport
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["scaffold", "ditto"])
 def test_a_site_may_join_after_the_run_has_begun(name: str, joined: Joining, tmp_path: Path) -> None:
     """It is named from the start, so that nobody has to accept the experiment again."""
@@ -301,7 +302,7 @@ def test_an_answer_of_another_round_or_client_is_rejected(joined: Joining, tmp_p
     }
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_silent_site_is_not_waited_for_until_it_answers_again(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(federation={"rounds": 4})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -316,7 +317,7 @@ def test_a_silent_site_is_not_waited_for_until_it_answers_again(joined: Joining,
     assert [sorted(waited) for waited in transport.waited[-4:-1]] == [[*sites.NAMES], ["basel", "chur"], [*sites.NAMES]]
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_round_with_too_few_updates_is_skipped(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -358,7 +359,7 @@ def test_a_site_cannot_set_the_servers_metrics(joined: Joining, tmp_path: Path) 
     assert played(asked, tmp_path, sites.sites_file(tmp_path)).metrics["accuracy"] < 1
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_every_site_evaluates_the_model_on_its_own_samples(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(data={"client_test": 0.2}, tracking={"report": True})
     transport = joined(sites.shared_out(asked, tmp_path))
@@ -369,7 +370,7 @@ def test_every_site_evaluates_the_model_on_its_own_samples(joined: Joining, tmp_
     assert transport.sites["basel"].log.path.read_text().count('"judged"') == 3
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_row_of_another_length_is_rejected(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
     response = {"token": None, "metrics": {}, "noisy_steps": 0}
@@ -379,7 +380,7 @@ def test_a_row_of_another_length_is_rejected(joined: Joining, tmp_path: Path) ->
     assert "message has no tensor" in events(tmp_path / "sites", "rejected")[0]["reason"]
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_study_runs_on_sites_one_run_at_a_time(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(federation={"rounds": 2})
     joined(sites.shared_out(asked, tmp_path))
@@ -408,7 +409,7 @@ def test_the_report_shows_what_sites_have_reported(joined: Joining, tmp_path: Pa
     assert "bern" in page
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("training", [{}, {"method": "spsa", "steps": None}], ids=["sgd", "spsa"])
 def test_every_site_gets_the_final_model(training: dict[str, Any], joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training=training, data={"client_test": 0.2}, federation={"rounds": 2})
@@ -435,7 +436,7 @@ def test_a_server_may_keep_the_model(joined: Joining, tmp_path: Path) -> None:
         export_own_model(transport.sites["bern"], tmp_path / "model")
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["ditto", "fedrep"])
 def test_a_participant_can_use_its_personal_model(method: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": method}, data={"client_test": 0.2}, federation={"rounds": 1})

@@ -52,7 +52,7 @@ def exact(tmp_path_factory: pytest.TempPathFactory) -> Result:
     return fedgen.run(experiment(), tmp_path_factory.mktemp("audit") / "exact")
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_exact_sums_of_a_small_table_leak_and_the_page_says_so(exact: Result, tmp_path: Path) -> None:
     found = fedgen.audit(exact.folder, out=tmp_path / "audit")
     leaks = {(leak.attack, leak.seen) for leak in found.leaks}

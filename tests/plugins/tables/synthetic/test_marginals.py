@@ -55,7 +55,7 @@ def test_rows_are_like_those_of_all_participants(finished: Result) -> None:
     assert {*table["smoker"]} == {"yes", "no"}
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_an_export_draws_the_same_rows(finished: Result, tmp_path: Path) -> None:
     folder = fedgen.export(finished.folder, tmp_path / "generator")
     for where in (None, "ward = heart", ["age >= 60", "smoker=yes"]):
@@ -103,7 +103,7 @@ DECLARED = {"dataset": {"name": "table", "path": PATIENTS, "schema": str(Path(PA
 ONE = {"dataset": {"name": "table", "path": PATIENTS, "client": "hospital", "ignore": ["ward", "smoker", "pressure"]}}
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_noise_changes_the_rows_and_is_charged_as_asked(run_in: Callable[..., Result]) -> None:
     loud, quiet = (
         run_in(experiment({"epsilon": epsilon}, privacy={"noise": "repeatable"}, data=DECLARED), str(epsilon))
@@ -225,7 +225,7 @@ def test_a_small_table_keeps_what_the_run_says(
         assert found > 2 / 3 * real or real < hidden
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_peers_reach_the_generator_of_server_based_training(finished: Result, run_in: Callable[..., Result]) -> None:
     peers = run_in(experiment(federation={"mode": "gossip"}, gossip={"topology": {"name": "k_regular", "degree": 2}}))
     rows = [fedgen.sample(result.folder, 20).x for result in (finished, peers)]
@@ -240,7 +240,7 @@ class Stop(fedgen.Observer):
             signal.raise_signal(signal.SIGINT)
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_stopped_run_reaches_the_same_generator_and_ledger(run_in: Callable[..., Result], tmp_path: Path) -> None:
     private = experiment({"epsilon": 5.0}, privacy={"noise": "repeatable"}, data=DECLARED)
     whole = run_in(private, "whole")

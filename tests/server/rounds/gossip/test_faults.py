@@ -86,7 +86,7 @@ def test_the_server_counts_late_and_lost_updates_separately(
     assert min(counts["loss"][1], counts["late"][0]) > 40
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     """Until then they neither train nor hear anybody."""

@@ -282,7 +282,7 @@ def test_a_baseline_that_has_learned_nothing_allows_no_conclusion(file, metric):
     assert 'class="state completed"' not in result.page.read_text()
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_a_stress_test_starts_from_a_finished_run_and_its_partition(file):
     changes = {"data.partition": "dirichlet", "data.validation": 0.0, "aggregation.rule": "mean"}
     trained = fedgen.run(fedgen.load_experiment(file, changes), "trained", text=Path(file).read_text())

@@ -75,7 +75,7 @@ def records(result: Result) -> list[dict[str, Any]]:
 # Paces and inboxes.
 
 
-@pytest.mark.release
+@pytest.mark.ci
 def test_stragglers_train_less_often(run_in: Callable[..., Result]) -> None:
     slow_experiment = ticking(federation={"rounds": 120}, virtual_time={"stragglers": 0.25, "slowdown": 3.0})
     result = run_in(slow_experiment)
@@ -252,7 +252,7 @@ def test_a_recorded_trace_replays_to_the_same_bits(
 # Lies and errors.
 
 
-@pytest.mark.release
+@pytest.mark.ci
 @pytest.mark.parametrize("attack", ["garbage", "ipm", "zeros"])
 def test_attackers_attack_in_virtual_time_too(attack: str, run_in: Callable[..., Result]) -> None:
     result = run_in(ticking(byzantine={"attack": attack, "clients": [3]}, aggregation=ROBUST))
