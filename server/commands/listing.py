@@ -12,7 +12,6 @@ from fedgen.migrations.history import is_historical
 from fedgen.registry import Maker
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.sections import SECTIONS
 
 Schema = dict[str, Any]
 
@@ -46,10 +45,10 @@ def key_table() -> str:
     for name in Experiment.model_fields:
         section: BaseModel = getattr(experiment, name)
         dumped = section.model_dump()
-        values = _values(type(section))
+        values = describe_values(type(section))
         lines = ["| key | values | default | meaning |", "| --- | --- | --- | --- |"]
         lines += [
-            f"| `{key}` | {values[key]} | {_default(dumped[key])} | {_cell(field.description)} |"
+            f"| `{key}` | {values[key]} | {format_default(dumped[key])} | {escape_cell(field.description)} |"
             for key, field in _current_fields(type(section), name).items()
             if key in dumped and field.description
         ]
@@ -60,37 +59,22 @@ def key_table() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def historical_table() -> str:
-    """A Markdown table of the settings that only repeat earlier runs."""
-    models: dict[tuple[str, str], type[BaseModel]] = {(name, ""): section for name, section in SECTIONS.items()}
-    for kind in registry.HOMES:
-        models |= {(kind, name): registry.parameters(member) for name, member in registry.members(kind).items()}
-    owners: dict[tuple[str, ...], list[str]] = {}
-    for (owner, name), model in models.items():
-        for key, field in model.model_fields.items():
-            if is_historical(key, owner, name):
-                row = (f"`{key}`", _values(model)[key], _default(field.default), _cell(field.description or ""))
-                owners.setdefault(row, []).append(f"{owner} `{name}`" if name else f"`[{owner}]`")
-    lines = ["| of | setting | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
-    lines += [f"| {', '.join(names)} | {' | '.join(row)} |" for row, names in owners.items()]
-    return "\n".join(lines) + "\n"
-
-
 def _member_table(kind: str, members: Mapping[str, Maker]) -> str:
     lines = ["| name | parameter | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
     for name, member in members.items():
         model = registry.parameters(member)
-        values = _values(model)
-        lines.append(f"| `{name}` | | | | {_cell(registry.summary(member))} |")
+        values = describe_values(model)
+        lines.append(f"| `{name}` | | | | {escape_cell(registry.summary(member))} |")
         for key, field in _current_fields(model, kind, name).items():
-            row = (f"`{key}`", values[key], _default(field.default), _cell(field.description or ""))
+            row = (f"`{key}`", values[key], format_default(field.default), escape_cell(field.description or ""))
             lines.append(f"| | {' | '.join(row)} |")
     return "\n".join(lines)
 
 
-def _values(model: type[BaseModel]) -> dict[str, str]:
+def describe_values(model: type[BaseModel]) -> dict[str, str]:
+    """Return a table cell for each key of a model, which says what values the key allows."""
     schema = model.model_json_schema()
-    return {key: _cell(_words(node, schema)) for key, node in schema["properties"].items() if key != "params"}
+    return {key: escape_cell(_words(node, schema)) for key, node in schema["properties"].items() if key != "params"}
 
 
 _BOUNDS = {
@@ -123,7 +107,8 @@ def _words(node: Schema, schema: Schema) -> str:
     return f"{number}{items} {bounds}".strip()
 
 
-def _default(value: object) -> str:
+def format_default(value: object) -> str:
+    """Return the table cell that shows a default value as TOML."""
     return "none" if value is None else f"`{_toml(_name_or_value(value))}`"
 
 
@@ -146,5 +131,6 @@ def _toml(value: object) -> str:
     return f'"{value}"' if isinstance(value, str) else f"{value}"
 
 
-def _cell(text: str) -> str:
+def escape_cell(text: str) -> str:
+    """Return a text in a form that fits into one cell of a Markdown table."""
     return text.replace("|", "\\|").replace("\n", " ")

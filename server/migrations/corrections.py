@@ -794,20 +794,16 @@ def dataset_as_begun(run: StoredRun, dataset: Table) -> Table:
     return {**dataset, "dataset": inner | kept} if kept else dataset
 
 
-def _missing_corrections(folder: Path) -> list[Correction]:
+def missing_corrections(folder: Path) -> list[Correction]:
+    """Return the corrections of the faults with which the run in a folder began."""
     run = StoredRun(folder)
     return [each for each in CORRECTIONS if each.is_missing_in(run) and each.affects(run)]
-
-
-def faults_of(folder: Path) -> list[str]:
-    """Describe the faults with which the run in a folder began."""
-    return [each.fault for each in _missing_corrections(folder)]
 
 
 def warnings_for_run(folder: Path) -> list[WarningNote]:
     """Return a warning for each fault with which a run began."""
     warnings = []
-    for correction in _missing_corrections(folder):
+    for correction in missing_corrections(folder):
         effect = "The run keeps its samples" if correction.is_kept else "Only further rounds have the correction"
         warnings.append(
             Topic.CORRECTED.warning(

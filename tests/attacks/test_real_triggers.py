@@ -7,6 +7,7 @@ import pytest
 import torch
 from language_models import CHAT, CORPUS, TEXTS, finetuning, save_language_models, word_tokenizer
 from messages import missing
+from stored_faults import faults_of
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -17,7 +18,7 @@ from fedgen.contracts import Attack
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.federation.notes.collect import notes
-from fedgen.server.migrations.corrections import CORRECTED, faults_of
+from fedgen.server.migrations.corrections import CORRECTED
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.study.stress_test.cases import plan_cases
 

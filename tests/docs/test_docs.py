@@ -18,6 +18,7 @@ from typing import get_args
 import pytest
 from bibliography import source_lists
 from documents import DOCUMENTS, FENCED, commands, fences, names, shape_of, spans
+from historical_table import historical_table
 from paths import ROOT
 from references import names_of_parts, starter, starter_for
 
@@ -29,7 +30,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.target_checks import target_types
 from fedgen.plugins.tables.declared.schema_file import declaration_of
 from fedgen.server.cli import parser
-from fedgen.server.commands.listing import historical_table, key_table, listing
+from fedgen.server.commands.listing import key_table, listing
 from fedgen.server.commands.starters import STARTERS, STORED, written_for
 from fedgen.server.run.result import Result
 from fedgen.server.study.planning.plan import plan_runs

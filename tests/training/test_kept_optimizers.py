@@ -5,11 +5,11 @@ from copy import deepcopy
 
 import pytest
 import torch
+from stored_faults import faults_of
 from torch.nn.functional import cross_entropy
 
 import fedgen
 from fedgen.federation import Federation
-from fedgen.server.migrations.corrections import faults_of
 
 MOMENTUM = {"name": "sgd", "lr": 0.05, "momentum": 0.9}
 GOSSIP = {"mode": "gossip"}

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from messages import missing
+from stored_faults import faults_of
 
 import fedgen
 from fedgen.basics.notes import WarningNote
@@ -18,7 +19,6 @@ from fedgen.data.sample_order import packed_lists
 from fedgen.federation import Federation
 from fedgen.federation.notes import order_notes
 from fedgen.server.compare.differences import complete_settings, differing
-from fedgen.server.migrations.corrections import faults_of
 
 LABELS = np.random.default_rng(0).integers(0, 10, 200)
 PIXELS = np.random.default_rng(1).integers(0, 256, (200, 28, 28), dtype=np.uint8)

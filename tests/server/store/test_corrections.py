@@ -4,10 +4,11 @@ import json
 from types import SimpleNamespace
 
 import pytest
+from stored_faults import faults_of
 
 import fedgen
 from fedgen.server.migrations import corrections
-from fedgen.server.migrations.corrections import CORRECTED, Correction, correction_names, faults_of
+from fedgen.server.migrations.corrections import CORRECTED, Correction, correction_names
 from fedgen.server.store.stored_run import StoredRun
 
 FAULT = "seed 3 was unlucky"

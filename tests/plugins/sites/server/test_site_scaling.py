@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import sites
 from site_runs import experiment, joined, played  # noqa: F401
+from stored_faults import faults_of
 
 import fedgen
 from fedgen.federation.data.standardising import resolve_standardising
@@ -13,7 +14,6 @@ from fedgen.federation.defaults import resolve_auto
 from fedgen.plugins.sites.export import export_own_model
 from fedgen.plugins.sites.server import agreement
 from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
-from fedgen.server.migrations.corrections import faults_of
 from fedgen.settings.experiment import with_values
 
 REGRESSION = {"model": {"loss": "mse", "metrics": ["r_squared"]}}

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
+from stored_faults import faults_of
 
 from fedgen.server.migrations import corrections
-from fedgen.server.migrations.corrections import faults_of
 
 MOMENTUM = {"name": "sgd", "momentum": 0.9}
 COMPLETE = {"topology": "complete", "mixing": "average", "seed_agreement": True}
