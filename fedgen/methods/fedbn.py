@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from fedgen.methods.personal import LocalPart
-from fedgen.models.tensor_kinds import norms_of
+from fedgen.models.tensor_kinds import norm_parameter_names
 from fedgen.registry import register
 
 
@@ -23,4 +23,4 @@ class FedBn(LocalPart):
     display_name = "FedBN"
 
     def own_names(self) -> Collection[str]:
-        return norms_of(self.learner.model.skeleton) & self.learner.model.parameters.shapes.keys()
+        return norm_parameter_names(self.learner.model.skeleton) & self.learner.model.parameters.shapes.keys()

@@ -32,8 +32,8 @@ from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.tensor_kinds import (
     list_module_tensors,
     measured_by,
-    running_statistics,
-    scale_free,
+    pair_variances_with_means,
+    scale_free_names,
     tensor_of,
     trained_of,
 )
@@ -199,8 +199,8 @@ class FlatModel:
         statistics = {name: tuple(tensor_of(self.skeleton, name).shape) for name in names}
         return Layout(
             {**self.parameters.shapes, **statistics},
-            scale_free=scale_free(self.skeleton),
-            running=running_statistics(statistics),
+            scale_free=scale_free_names(self.skeleton),
+            running=pair_variances_with_means(statistics),
             statistics=frozenset(statistics),
         )
 

@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedgen.models.inspection.tracing import passes_gradients
-from fedgen.models.tensor_kinds import norms_of
+from fedgen.models.tensor_kinds import norm_parameter_names
 
 Names = frozenset[str]
 
@@ -75,7 +75,7 @@ def _find_layer(module: nn.Module, name: str) -> Names:
 
 def find_elementwise_parameters(module: nn.Module) -> set[str]:
     """Return the parameter names of PReLUs and of normalisation layers. A custom norm is recognised by its name."""
-    names = norms_of(module)
+    names = norm_parameter_names(module)
     for path, layer in module.named_modules():
         parameters = dict(layer.named_parameters(prefix=path))
         is_custom_norm = "Norm" in type(layer).__name__ and all(each.dim() <= 1 for each in parameters.values())
