@@ -12,7 +12,7 @@ from torch import nn
 
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings
-from fedgen.training import passes as passes_module
+from fedgen.training import text_sizes
 
 pytestmark = [needs_emulator, pytest.mark.usefixtures("one_gpu")]
 
@@ -56,12 +56,12 @@ def passes_and_waits(trainer, block):
 @pytest.mark.parametrize(("name", "data"), [("masked", TEXTS | {"length": 60}), ("llama", CHAT)])
 @pytest.mark.parametrize(
     ("count", "pass_operations", "groups"),
-    [(128, passes_module.PASS_OPERATIONS, [128]), (128, 0, [128, 8]), (16, 16**2 * 1000, [16])],
+    [(128, text_sizes.PASS_OPERATIONS, [128]), (128, 0, [128, 8]), (16, 16**2 * 1000, [16])],
     ids=["a narrow model", "a wide model", "little padding"],
 )
 def test_passes_and_waits(name, data, count, pass_operations, groups, folder, monkeypatch):
     """The 127 short texts and the long one are each padded with further rows."""
-    monkeypatch.setattr(passes_module, "PASS_OPERATIONS", pass_operations)
+    monkeypatch.setattr(text_sizes, "PASS_OPERATIONS", pass_operations)
     files = dict.fromkeys(("train", "test"), f"{name}{count}.jsonl")
     training = {"device": "cuda", "engine": "sequential", "batch_size": count, "steps": STEPS}
     with restoring_torch_settings():

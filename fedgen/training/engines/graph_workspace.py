@@ -9,8 +9,9 @@ from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.training.engines.workspace import Workspace
+from fedgen.training.graphs.pass_runner import run_pass
 from fedgen.training.graphs.step_graphs import FURTHER_TERM, GraphStep, StepGraphs
-from fedgen.training.passes import Pass, run_pass
+from fedgen.training.passes import Pass
 
 MOST_PARAMETERS = 1 << 28
 """The trained parameters up to which a pass may be a graph. Beyond, the flat gradient costs more than it saves."""

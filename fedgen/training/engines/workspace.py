@@ -22,8 +22,9 @@ from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
+from fedgen.training.graphs.pass_runner import run_pass
 from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
-from fedgen.training.passes import Pass, run_pass
+from fedgen.training.passes import Pass
 
 LARGE_EMBEDDING = 1 << 20
 """The size from which an embedding's dense gradient costs more than a sparse one."""

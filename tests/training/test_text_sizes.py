@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from fedgen.training.passes import pass_tokens, round_rows, round_scored, round_width
+from fedgen.training.text_sizes import pass_tokens, round_rows, round_scored, round_width
 
 
 @settings(max_examples=100)
