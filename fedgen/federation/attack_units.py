@@ -1,8 +1,12 @@
-"""Gives an attack class of the user's the table's own numbers, where training uses samples that were scaled once."""
+"""Lets a custom attack work on a table's own numbers, although the run holds and trains on scaled samples.
+
+A sample is in its *own units* if it has the numbers of the user's table, such as an age of 65. Only two hooks of an
+attack get samples: `poison` and `triggered`. Their inputs are converted to own units, and their results are scaled.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import partial, update_wrapper
 
 import torch
 from torch import Tensor
@@ -11,50 +15,76 @@ from fedgen.basics.scaling import Scaling
 from fedgen.contracts import Attack, Block
 from fedgen.contracts.samples import Making
 
-Triggered = tuple[Tensor, Tensor] | None
+type Triggered = tuple[Tensor, Tensor] | None
+"""The inputs with a trigger and the attacker's labels, or None if the attack has no trigger."""
 
 
 def in_own_units(attack: Attack, scaling: Scaling) -> Attack:
-    """Convert the samples of the attack's `poison` and `triggered` both ways, in place, and return the attack."""
-    if type(attack).poison is not Attack.poison and not isinstance(attack.poison, _Poison):
-        vars(attack)["poison"] = _Poison(attack.poison, scaling)
-    if type(attack).triggered is not Attack.triggered and not isinstance(attack.triggered, partial):
-        vars(attack)["triggered"] = partial(_triggered, attack.triggered, scaling)
+    """Make the attack's `poison` and `triggered` take and return scaled samples, in place, and return the attack.
+
+    As with the seeded hooks of `fedgen.custom.seeding`, a wrapper in the instance shadows the method of the class.
+    """
+    converter = UnitConverter(scaling)
+    for name, call_converted in (("poison", converter.poison), ("triggered", converter.triggered)):
+        hook = getattr(attack, name)
+        is_overridden = getattr(type(attack), name) is not getattr(Attack, name)
+        is_converted = isinstance(hook, partial)  # as when `Attack.adapted` returns the attack itself
+        if is_overridden and not is_converted:
+            wrapper = partial(call_converted, hook)
+            # `has_custom_hook` recognises custom code by its module, which the wrapper therefore takes from the hook.
+            vars(attack)[name] = update_wrapper(wrapper, hook, assigned=("__module__",), updated=())
     return attack
 
 
-@dataclass
-class _Poison:
-    """`pools` has the scaled and the restored samples of the last call, which are those of every block."""
+@dataclass(frozen=True)
+class ConvertedPool:
+    """The inputs [s, ...] from which blocks gather their samples, both scaled and in own units."""
 
-    poison: Callable[[Block, Tensor], Block]
-    scaling: Scaling
-    pools: tuple[Tensor, Tensor] | None = None
+    scaled: Tensor
+    own: Tensor
 
-    def __post_init__(self) -> None:
-        self.__module__ = self.poison.__module__  # by which `is_custom` recognises custom code
 
-    def __call__(self, block: Block, byzantine: Tensor) -> Block:
-        pool = block.samples.pool_x
-        scaling = self.scaling.on(pool.device)
-        if self.pools is None or self.pools[0] is not pool:
-            self.pools = pool, scaling.restored_exactly(pool)
-        poisoned = self.poison(replace(block, samples=replace(block.samples, pool_x=self.pools[1])), byzantine)
-        samples, change = poisoned.samples, poisoned.samples.change
+class UnitConverter:
+    """Calls the hooks of an attack with samples in own units, and scales the samples that they return."""
+
+    def __init__(self, scaling: Scaling) -> None:
+        self._scaling = scaling
+        self._last_pool: ConvertedPool | None = None  # all blocks share one pool, so it is converted only once
+
+    def poison(self, hook: Callable[[Block, Tensor], Block], block: Block, byzantine: Tensor) -> Block:
+        """Return the block of scaled samples that an attack's `poison` makes of this one."""
+        scaled_pool = block.samples.pool_x
+        scaling = self._scaling.on(scaled_pool.device)
+        if self._last_pool is None or self._last_pool.scaled is not scaled_pool:
+            self._last_pool = ConvertedPool(scaled_pool, scaling.restored_exactly(scaled_pool))
+        own_pool = self._last_pool.own
+
+        own_block = replace(block, samples=replace(block.samples, pool_x=own_pool))
+        poisoned = hook(own_block, byzantine)
+
+        # The attack may have replaced the pool, or added a change that is applied whenever samples are read.
+        samples = poisoned.samples
+        if samples.pool_x is not own_pool:
+            scaled_pool = scaling.scaled(samples.pool_x)
+        change = samples.change
         if change is not None and change.x is not None:
-            change = replace(change, x=partial(_changed, change.x, scaling))
-        pool = pool if samples.pool_x is self.pools[1] else scaling.scaled(samples.pool_x)
-        return replace(poisoned, samples=replace(samples, pool_x=pool, change=change))
+            change = replace(change, x=partial(_change_in_own_units, change.x, scaling))
+        return replace(poisoned, samples=replace(samples, pool_x=scaled_pool, change=change))
+
+    def triggered(self, hook: Callable[[Tensor, Tensor], Triggered], x: Tensor, y: Tensor) -> Triggered:
+        """Return the scaled inputs and the labels that an attack's `triggered` makes of scaled x[s, ...] and y[s]."""
+        scaling = self._scaling.on(x.device)
+        own_x = scaling.restored_exactly(x)
+        result = hook(own_x.clone(), y)  # the hook may write into its argument
+        if result is None:
+            return None
+        triggered_own_x = result[0]
+        triggered_x = scaling.scaled(triggered_own_x)
+        if triggered_x.shape == x.shape:  # values outside the trigger must not be rounded by the two conversions
+            triggered_x = torch.where(triggered_own_x == own_x, x, triggered_x)
+        return triggered_x, result[1]
 
 
-def _changed(change: Making, scaling: Scaling, x: Tensor, positions: Tensor) -> Tensor:
+def _change_in_own_units(change: Making, scaling: Scaling, x: Tensor, positions: Tensor) -> Tensor:
+    """Apply a change that expects own units to the scaled samples x[s, ...], and return scaled samples."""
     return scaling.scaled(change(scaling.restored_exactly(x), positions))
-
-
-def _triggered(triggered: Callable[[Tensor, Tensor], Triggered], scaling: Scaling, x: Tensor, y: Tensor) -> Triggered:
-    scaling = scaling.on(x.device)
-    raw = scaling.restored_exactly(x)
-    if (result := triggered(raw.clone(), y)) is None:
-        return None
-    new_x = scaling.scaled(result[0])
-    return torch.where(result[0] == raw, x, new_x) if new_x.shape == x.shape else new_x, result[1]
