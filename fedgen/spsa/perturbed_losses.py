@@ -30,7 +30,7 @@ from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
 from fedgen.training.engines.stacked import leaves_of, network_of
 from fedgen.training.graphs.pass_runner import run_pass
-from fedgen.training.graphs.step_graphs import GraphStep
+from fedgen.training.graphs.step import GraphStep
 from fedgen.training.loader import client_batches, lockstep_batches
 from fedgen.training.passes import Pass, plain_pass, text_passes
 from fedgen.training.trainer import Trainer

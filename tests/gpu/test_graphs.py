@@ -16,7 +16,8 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.training.graphs import capture
-from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.graphs.step import GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 
 pytestmark = pytest.mark.usefixtures("one_gpu")
 

@@ -25,7 +25,8 @@ from fedgen.machine.process import (
     restoring_torch_settings,
 )
 from fedgen.settings.experiment import Experiment
-from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.graphs.step import GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 
 Tiny = Callable[..., Experiment]
 

@@ -8,7 +8,8 @@ from tracer import Tracer
 
 from fedgen.machine.device import OutOfMemory, device_name, device_of, gpu_errors, gpus, peak_gpu_bytes
 from fedgen.training.engines.convolution_products import AsProducts, convolving_on
-from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.graphs.step import GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 
 
 def test_every_module_finds_the_mock_without_a_patch_of_its_own() -> None:

@@ -10,7 +10,8 @@ from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.training.engines.workspace import Workspace
 from fedgen.training.graphs.pass_runner import run_pass
-from fedgen.training.graphs.step_graphs import FURTHER_TERM, GraphStep, StepGraphs
+from fedgen.training.graphs.step import FURTHER_TERM, GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 from fedgen.training.passes import Pass
 
 MOST_PARAMETERS = 1 << 28

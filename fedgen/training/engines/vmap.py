@@ -21,7 +21,8 @@ from fedgen.training.engine_interface import Task, Trained
 from fedgen.training.engines.convolution_products import convolving_on
 from fedgen.training.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.training.graphs import capture
-from fedgen.training.graphs.step_graphs import FURTHER_TERM, GraphStep, StepGraphs
+from fedgen.training.graphs.step import FURTHER_TERM, GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 
 LARGEST_GRAPH_BYTES = 1 << 27
 """The size of a block's gradients up to which its step may be a CUDA graph; a larger one keeps a GPU busy."""

@@ -23,7 +23,8 @@ from fedgen.models.objectives import TrainingObjective
 from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
 from fedgen.training.graphs.pass_runner import run_pass
-from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.graphs.step import GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 from fedgen.training.passes import Pass
 
 LARGE_EMBEDDING = 1 << 20

@@ -7,7 +7,8 @@ from torch import Tensor
 from fedgen.models.base.planned_sizes import following_plan
 from fedgen.models.model import Model
 from fedgen.models.sample_cache import is_solid
-from fedgen.training.graphs.step_graphs import GraphStep, Results, StepGraphs
+from fedgen.training.graphs.step import GraphStep, Results
+from fedgen.training.graphs.step_graphs import StepGraphs
 from fedgen.training.passes import Pass
 
 

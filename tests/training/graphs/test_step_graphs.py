@@ -14,8 +14,9 @@ from torch.nn.utils.rnn import pack_sequence
 from fedgen.basics.debugging import debugging
 from fedgen.machine.device import OutOfMemory
 from fedgen.machine.gpu_notes import take_gpu_notes
-from fedgen.training.graphs import capture, step_graphs
-from fedgen.training.graphs.step_graphs import GraphStep, StepGraphs
+from fedgen.training.graphs import capture, memory
+from fedgen.training.graphs.step import GraphStep
+from fedgen.training.graphs.step_graphs import StepGraphs
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +99,7 @@ def test_large_kernels_get_no_graph(mock_gpu):
 
 
 def test_the_most_frequent_shapes_keep_their_graphs(monkeypatch):
-    monkeypatch.setattr(step_graphs, "MOST_GRAPHS", 2)
+    monkeypatch.setattr(memory, "MOST_GRAPHS", 2)
     doubling = Doubling()
     doubling.run(1, 1, 2, 2, *[3, 4, 4, 5, 5] * 12)
     doubling.calls.clear()
