@@ -37,7 +37,7 @@ def in_own_units(attack: Attack, scaling: Scaling) -> Attack:
 
 
 @dataclass(frozen=True)
-class ConvertedPool:
+class PoolInBothUnits:
     """The inputs [s, ...] from which blocks gather their samples, both scaled and in own units."""
 
     scaled: Tensor
@@ -49,14 +49,14 @@ class UnitConverter:
 
     def __init__(self, scaling: Scaling) -> None:
         self._scaling = scaling
-        self._last_pool: ConvertedPool | None = None  # all blocks share one pool, so it is converted only once
+        self._last_pool: PoolInBothUnits | None = None  # all blocks share one pool, so it is converted only once
 
     def poison(self, hook: Callable[[Block, Tensor], Block], block: Block, byzantine: Tensor) -> Block:
         """Return the block of scaled samples that an attack's `poison` makes of this one."""
         scaled_pool = block.samples.pool_x
         scaling = self._scaling.on(scaled_pool.device)
         if self._last_pool is None or self._last_pool.scaled is not scaled_pool:
-            self._last_pool = ConvertedPool(scaled_pool, scaling.restored_exactly(scaled_pool))
+            self._last_pool = PoolInBothUnits(scaled_pool, scaling.restored_exactly(scaled_pool))
         own_pool = self._last_pool.own
 
         own_block = replace(block, samples=replace(block.samples, pool_x=own_pool))
