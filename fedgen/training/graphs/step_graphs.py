@@ -104,6 +104,7 @@ class StepGraphs:
         if action is PassAction.RECORD and not self._memory.make_room(shapes, inputs):
             action = PassAction.RUN_PYTHON
 
+        results: Results
         match action:
             case PassAction.RUN_PYTHON:
                 results = self._run_python(step, work, inputs)
