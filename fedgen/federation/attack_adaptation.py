@@ -11,7 +11,6 @@ from fedgen.contracts import Attack
 from fedgen.contracts.attack import GlobalModel
 from fedgen.custom.origin import is_custom
 from fedgen.custom.seeding import install_seeded_hooks
-from fedgen.federation.attack_units import in_own_units
 from fedgen.federation.components import Components
 from fedgen.federation.data.evaluation_sets import Evaluation
 from fedgen.machine.random_generator import isolated_rng, seed_rng
@@ -54,4 +53,4 @@ def adapt_attack(
         attack = components.attack.adapted(global_model)
     if is_custom(attack):
         install_seeded_hooks("attack", attack, components.run_info)
-    return in_own_units(attack, hidden_scaling) if hidden_scaling else attack
+    return attack

@@ -28,7 +28,7 @@ def poison_mixes_clients(components: Components, block: Block, part_of: Callable
 
     # Poison the whole block, and cut its inputs and its targets into one piece per client.
     mask = byzantine.to(block.start.device)
-    poisoned_block = attack.poison(block, mask)
+    poisoned_block = components.attack_units.poison(attack, block, mask)
     sample_indices = poisoned_block.samples.index[poisoned_block.mask]
     x_and_y_by_client = [
         part.split(poisoned_block.counts.tolist()) for part in poisoned_block.samples.take(sample_indices)
@@ -36,7 +36,7 @@ def poison_mixes_clients(components: Components, block: Block, part_of: Callable
 
     # Poison each Byzantine client again in a block of its own, and compare.
     for row in byzantine.nonzero().flatten().tolist():
-        poisoned_alone = attack.poison(part_of(block, torch.tensor([row])), mask[row, None])
+        poisoned_alone = components.attack_units.poison(attack, part_of(block, torch.tensor([row])), mask[row, None])
         samples = poisoned_alone.samples.take(poisoned_alone.samples.index[poisoned_alone.mask])
         if not all(
             torch.equal(when_alone, by_client[row])

@@ -438,7 +438,7 @@ def _changes_embeddings(setup: ExperimentSetup) -> bool:
     if not setup.built("run_info").embedded or attack.raw is True:
         return False
     dataset = setup.built("dataset")
-    return bool(attack.changes_inputs(dataset.test_x[:], dataset.test_y))
+    return bool(setup.built("attack_units").changes_inputs(attack, dataset.test_x[:], dataset.test_y))
 
 
 def _has_pixel_trigger(setup: ExperimentSetup) -> bool:

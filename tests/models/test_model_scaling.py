@@ -302,6 +302,7 @@ def ancient(x, y):
 @pytest.mark.parametrize("attack", [Ancient, ancient])
 def test_an_attack_sees_and_changes_the_numbers_of_the_table(attack, tmp_path):
     result = run(classes(tmp_path / "t.csv", byzantine={"attack": attack, "clients": 1}), tmp_path / "run")
+    assert not [warning for warning in result.warnings if "failed" in warning or "no effect" in warning]
     assert result.metrics["backdoor_rate"] > 0.9
     assert result.metrics["accuracy"] > 0.85
 

@@ -16,7 +16,7 @@ from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.data.custom_poisoning import poison_held_out
 from fedgen.federation.data.holding_out import shuffle_indices
-from fedgen.federation.data.triggered_samples import triggered_samples
+from fedgen.federation.data.triggered_samples import Trigger, triggered_samples
 from fedgen.lazy_samples import on_device, subset
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
@@ -78,6 +78,7 @@ def build_evaluations(
     validation: Tensor,
     measures: Collection[str],
     attack: Attack,
+    trigger: Trigger,
     poisoning: SamplePoisoning,
     shuffles: bool,
 ) -> list[Evaluation]:
@@ -96,7 +97,7 @@ def build_evaluations(
     attack_metrics = _name_attack_metrics(attack, measures, has_custom_samples=dataset.samples is not None)
     if attack_metrics:
         for whole in whole_sets:
-            x, y = _apply_trigger(whole, dataset, attack, poisoning)
+            x, y = _apply_trigger(whole, dataset, trigger, poisoning)
             if len(y):
                 variants.append(Evaluation(whole.split, x, y, variant_metrics=attack_metrics, is_triggered=True))
     return whole_sets + variants
@@ -112,13 +113,13 @@ def _name_attack_metrics(attack: Attack, measures: Collection[str], has_custom_s
 
 
 def _apply_trigger(
-    whole: Evaluation, dataset: Dataset, attack: Attack, poisoning: SamplePoisoning
+    whole: Evaluation, dataset: Dataset, trigger: Trigger, poisoning: SamplePoisoning
 ) -> tuple[Tensor, Tensor]:
     """Return x and y of the samples that the attack changes, which are none if it has no trigger."""
     custom_samples = dataset.samples  # those of `training.compute_loss`, which `poisoning` changes as they are read
     if custom_samples is not None:
         return poison_held_out(poisoning, custom_samples, whole.x, whole.y)
-    return triggered_samples(attack, whole.x, whole.y) or (torch.empty(0), torch.empty(0))
+    return triggered_samples(trigger, whole.x, whole.y) or (torch.empty(0), torch.empty(0))
 
 
 def with_domain_means(sets: Sequence[Evaluation], metrics: Mapping[str, float]) -> dict[str, float]:

@@ -128,7 +128,9 @@ def success_rate_note(federation: Federation) -> str:
             f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger"
         )
     may_have_trigger = type(attack).triggered is not Attack.triggered
-    if not may_have_trigger or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
+    if not may_have_trigger:
+        return ""
+    if federation.attack_units.triggered(attack, dataset.test_x[:8], dataset.test_y[:8]) is None:
         return ""
     if not federation.method_traits.predicts:
         method = federation.experiment.training.method.name

@@ -16,6 +16,7 @@ from fedgen.data.hub_models import without_loading_large_models
 from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.attack_units import UnitConverter
 from fedgen.federation.data.custom_poisoning import prepare_poisoning
 from fedgen.federation.notes.attack_probe import undeclared_omniscience
 from fedgen.federation.target_checks import check_targets
@@ -60,7 +61,8 @@ def _build_checked_attack(
     check_combinations(attacked)
     supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
     attack: Attack = registry.build("attack", choice.name, choice.params, **supplied)
-    built = SimpleNamespace(attack=attack, run_info=federation.run_info, dataset=federation.dataset)
+    units = UnitConverter(scaling=None)  # this `run_info` shows the attack the scaling
+    built = SimpleNamespace(attack=attack, attack_units=units, run_info=federation.run_info, dataset=federation.dataset)
     if conflicts := [each for each in find_conflicts(attacked, built, stage) if each not in other_conflicts]:
         raise SettingError("\n".join(conflicts))
     prepare_poisoning(SamplePoisoning(), attack, federation.dataset)  # raises if it cannot poison these samples
