@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedgen.generative.gan import Gan
 from fedgen.generative.module_tensors import load_into, measure_buffers
-from fedgen.models.tensor_kinds import measured_by, travelling
+from fedgen.models.tensor_kinds import list_row_tensors, list_statistics
 from fedgen.parameters import Layout
 
 BATCH_SIZE = 500
@@ -73,13 +73,13 @@ class DiscriminatorFilter:
     def calibrate(self, gan: Gan, batches: Sequence[tuple[Tensor, ...]]) -> Self:
         """Return a filter whose rows also hold each discriminator's running statistics, measured on these inputs."""
         discriminator = gan.get_submodule("discriminator")
-        shapes = {f"discriminator.{name}": tuple(value.shape) for name, value in measured_by(discriminator).items()}
+        shapes = {f"discriminator.{name}": tuple(value.shape) for name, value in list_statistics(discriminator).items()}
         layout = self.layout.extended(**shapes)
         rows = []
         for row in self.rows:
             load_into(gan, self.layout.view(row))
             measure_buffers(discriminator, batches)
-            rows.append(layout.flatten(travelling(gan)))
+            rows.append(layout.flatten(list_row_tensors(gan)))
         return replace(self, rows=torch.stack(rows), layout=layout)
 
 

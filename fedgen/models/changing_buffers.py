@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from fedgen.errors import SettingError, suggest
 from fedgen.models.functional import spectral_vectors
-from fedgen.models.tensor_kinds import measured_by, trained_of
+from fedgen.models.tensor_kinds import list_statistics, list_trained_parameters
 from fedgen.parameters import Tensors
 
 BATCH_COUNTER = "num_batches_tracked"
@@ -47,7 +47,7 @@ class StatePolicy:
     def check_patterns(self, module: nn.Module) -> None:
         """Raise SettingError for a pattern that matches no tensor to which it can apply."""
         untrained = [*untrained_of(module)]
-        everything = [*untrained, *trained_of(module)]
+        everything = [*untrained, *list_trained_parameters(module)]
         for pattern in self.aggregated:
             if not matching_names(untrained, [pattern]):
                 advice = suggest(pattern, untrained) if untrained else "the model has none"
@@ -63,7 +63,7 @@ class StatePolicy:
 
     def local_parameters(self, module: nn.Module) -> list[str]:
         """Return the names of the trained parameters that `local` matches."""
-        return matching_names(trained_of(module), self.local) if self.local else []
+        return matching_names(list_trained_parameters(module), self.local) if self.local else []
 
     def local_names(self, module: nn.Module) -> list[str]:
         return matching_names(untrained_of(module), self.local) if self.local else []
@@ -72,7 +72,7 @@ class StatePolicy:
         """Return the names of the tensors that are aggregated besides the module's own statistics."""
         if not self.aggregated:
             return []
-        others = {*self.local_names(module), *measured_by(module), *spectral_vectors(module)}
+        others = {*self.local_names(module), *list_statistics(module), *spectral_vectors(module)}
         return [name for name in matching_names(untrained_of(module), self.aggregated) if name not in others]
 
     def with_found(self, module: nn.Module, changing: Collection[str]) -> StatePolicy:

@@ -33,7 +33,7 @@ from fedgen.generative.module_tensors import load_into, track_statistics
 from fedgen.generative.sampling import Sampler, calibrate_generators
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import isolated_rng
-from fedgen.models.tensor_kinds import travelling
+from fedgen.models.tensor_kinds import list_row_tensors
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows
 from fedgen.server.store.file_names import CARD, RESOLVED
@@ -288,7 +288,7 @@ def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Modu
         design = Design(objective, (), len(card.classes), form)
         gan = Gan(generator, _networks(card).discriminator(card.shape), design)
     track_statistics(gan, among=tensors)
-    discriminators = {name: value for name, value in travelling(gan).items() if not name.startswith("generator.")}
+    discriminators = {name: value for name, value in list_row_tensors(gan).items() if not name.startswith("generator.")}
     layout = Layout({name: tuple(value.shape) for name, value in discriminators.items()})
     expected = {name: shape for name, shape in _shapes(gan).items() if not name.startswith("generator.")}
     expected |= {name: (of.members, *shape) for name, shape in layout.shapes.items()}

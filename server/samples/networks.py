@@ -21,7 +21,7 @@ from fedgen.generative.module_tensors import load_into, track_statistics
 from fedgen.generative.sampling import Generators, Sampler, build_gan
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.lora import merge_adapters
-from fedgen.models.tensor_kinds import travelling
+from fedgen.models.tensor_kinds import list_row_tensors
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.exports.torch_program import VERSION, program_of
 from fedgen.server.samples.exported import COUNTS, GENERATOR, JURY, OF_NETWORKS, SCALING
@@ -55,7 +55,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
         jury = selection.discriminators
         members = [merge(jury.layout.view(row)).state_dict() for row in jury.rows]
         plain.load_state_dict(members[0])
-        trained = travelling(plain).items()
+        trained = list_row_tensors(plain).items()
         layout = Layout({name: tuple(value.shape) for name, value in trained if not name.startswith("generator.")})
         selection = LoadedFilter(replace(jury, rows=torch.stack([*map(layout.flatten, members)]), layout=layout), plain)
     return replace(sampler, generator=plain.generator, tensors=generators, sample_filter=selection)

@@ -9,7 +9,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.trials.model_checks import first_samples
 from fedgen.machine.random_generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.model import Model
-from fedgen.models.tensor_kinds import trained_of
+from fedgen.models.tensor_kinds import list_trained_parameters
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.engines.choose import DIVIDES_BY_WEIGHT, shared_state, vmap_fails
 from fedgen.training.engines.stacking_trial import draws_randomly, training_losses
@@ -57,9 +57,9 @@ def _find_leak(model: Model, x: Tensor, y: Tensor) -> str:
 def _written_weight(model: Model, x: Tensor, y: Tensor) -> str:
     """Name a trained weight that a forward pass changes, or return "". `max_norm` may do so only later."""
     with model.trial_module() as module, isolated_rng():
-        norms = {name: weight.norm() for name, weight in trained_of(module).items()}
+        norms = {name: weight.norm() for name, weight in list_trained_parameters(module).items()}
         training_losses(model, module, x, y)
-        for name, weight in trained_of(module).items():
+        for name, weight in list_trained_parameters(module).items():
             layer = module.get_submodule(name.rpartition(".")[0])
             is_bounded = isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None
             if is_bounded or weight.norm() != norms[name]:

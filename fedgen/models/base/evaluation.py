@@ -28,8 +28,8 @@ from fedgen.models.inspection.padding_trial import reads_texts
 from fedgen.models.objectives import Call
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.tensor_kinds import (
+    list_trained_parameters,
     tensor_of,
-    trained_of,
 )
 from fedgen.parameters import Tensors
 
@@ -80,7 +80,9 @@ class EvaluatedModel(FlatModel):
         """Try `eval()` on a new module. Its weights are made large first, as it may only clip or round them."""
         module = self.fresh()
         with torch.no_grad(), isolated_rng():
-            before = {name: weight.mul_(10).add_(1.01).clone() for name, weight in trained_of(module).items()}
+            before = {
+                name: weight.mul_(10).add_(1.01).clone() for name, weight in list_trained_parameters(module).items()
+            }
             after = dict(module.eval().named_parameters())
             return any(name not in after or not torch.equal(after[name], weight) for name, weight in before.items())
 

@@ -31,11 +31,11 @@ from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.tensor_kinds import (
     list_module_tensors,
-    measured_by,
+    list_statistics,
+    list_trained_parameters,
     pair_variances_with_means,
     scale_free_names,
     tensor_of,
-    trained_of,
 )
 from fedgen.models.weightless_copies import copy_module
 from fedgen.parameters import Layout, Tensors
@@ -189,13 +189,15 @@ class FlatModel:
     @cached_property
     def parameters(self) -> Layout:
         """The layout of the trained parameters, which are the first columns of a row."""
-        return Layout({name: tuple(parameter.shape) for name, parameter in trained_of(self.skeleton).items()})
+        return Layout(
+            {name: tuple(parameter.shape) for name, parameter in list_trained_parameters(self.skeleton).items()}
+        )
 
     @cached_property
     def layout(self) -> Layout:
         """The layout of a row: trained parameters, then the statistics that the module measures."""
         local = self.policy.local_names(self.skeleton)
-        names = [*(name for name in measured_by(self.skeleton) if name not in local), *self.changed]
+        names = [*(name for name in list_statistics(self.skeleton) if name not in local), *self.changed]
         statistics = {name: tuple(tensor_of(self.skeleton, name).shape) for name in names}
         return Layout(
             {**self.parameters.shapes, **statistics},

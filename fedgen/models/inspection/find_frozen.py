@@ -14,7 +14,7 @@ from fedgen.machine.random_generator import generator_state, isolated_rng, seed_
 from fedgen.models.frozen_cache import Compute, FrozenLayers, LayerCall
 from fedgen.models.inspection.autograd_graph import nodes_up_to
 from fedgen.models.inspection.tracing import tracing
-from fedgen.models.tensor_kinds import measured_by
+from fedgen.models.tensor_kinds import list_statistics
 from fedgen.models.weightless_copies import copy_module
 
 MIN_FROZEN_PARAMETERS = 1_000_000
@@ -79,7 +79,7 @@ def _frozen_paths(module: nn.Module) -> list[str]:
 
 def _is_frozen(part: nn.Module) -> bool:
     """Return whether training changes nothing in a layer."""
-    has_statistics = bool(measured_by(part))
+    has_statistics = bool(list_statistics(part))
     declares_statistics = any(hasattr(each, "statistics") for each in part.modules())
     return not (has_statistics or declares_statistics or any(each.requires_grad for each in part.parameters()))
 

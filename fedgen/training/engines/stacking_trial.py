@@ -21,7 +21,7 @@ from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.inspection.attributes import first_changed_attribute, memory_of
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
-from fedgen.models.tensor_kinds import measured_by, trained_of
+from fedgen.models.tensor_kinds import list_statistics, list_trained_parameters
 from fedgen.parameters import Tensors
 from fedgen.rows import SLICE, columns_of
 from fedgen.training.engines.lockstep import LockstepStep, StepGradients
@@ -77,7 +77,7 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     module = model.fresh()
     is_checked = model.policy.is_checked
     start = f"model.name {type(module).__name__}"
-    statistics = measured_by(module)
+    statistics = list_statistics(module)
     constants = [name for name, _ in module.named_buffers() if name not in statistics]
     if expected is None:  # without a trial, any of them may change
         return [name for name in untrained_of(module) if name not in statistics] if is_checked else constants, "*"
@@ -126,7 +126,7 @@ def _may_change_later(module: nn.Module, before: Tensors, memory: dict[str, obje
     counters += [name for name, mark in memory_of(module).items() if mark != memory.get(name) and str(mark).isdigit()]
     if not counters:
         return False
-    others = {*changed, *frozen.changed(), *measured_by(module), *unsaved_buffers(module)}
+    others = {*changed, *frozen.changed(), *list_statistics(module), *unsaved_buffers(module)}
     return any(tensor.is_floating_point() for name, tensor in untrained_of(module).items() if name not in others)
 
 
@@ -140,7 +140,7 @@ def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor, passes: int =
         seed_rng(model.seed)
         for _ in range(passes):
             losses.append(training_losses(model, module, x, y))
-            for weight in trained_of(module).values() if model.policy.is_checked else ():
+            for weight in list_trained_parameters(module).values() if model.policy.is_checked else ():
                 weight.mul_(1 + 0.15 / passes).add_(0.003 / passes)
     return torch.stack(losses)
 
