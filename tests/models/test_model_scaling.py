@@ -18,6 +18,7 @@ from fedgen.attacks.base import BaseAttack
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.samples import Change
 from fedgen.federation import Federation
+from fedgen.federation.attack_units import UnitConverter
 
 QUIET = {"runtime": {"backend": "serial"}, "tracking": {"report": False}}
 SQUARES = {"loss": "mean_squared_error"}
@@ -292,6 +293,16 @@ class Ancient(BaseAttack):
     def triggered(self, x, y):
         assert are_rows_of_the_table(x)
         return x.index_fill(1, torch.tensor([1]), 200), torch.zeros_like(y)
+
+
+def test_an_attack_is_asked_about_its_inputs_in_the_numbers_of_the_table():
+    class Capping(BaseAttack):
+        def triggered(self, x, y):
+            return x.clamp(max=60), y
+
+    units = UnitConverter(Scaling(torch.tensor([50.0]), torch.tensor([10.0])))
+    assert units.changes_inputs(Capping(), torch.tensor([[2.0]]), torch.zeros(1))  # an age of 70
+    assert not units.changes_inputs(Capping(), torch.tensor([[0.5]]), torch.zeros(1))
 
 
 def ancient(x, y):
