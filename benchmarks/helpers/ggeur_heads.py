@@ -11,6 +11,9 @@ A row of the tables is a way to a head, with several settings to choose from. Ch
 
 Then the test set is evaluated with seeds 0, 1, 2 and the settings of step 2, in the final round. Seeds determine
 partition, split and draws; each seed splits the 2,533 Office images again into training and test samples.
+
+Settings are chosen with minimum_count = 1. As in docs/benchmarks/embeddings.md, a test cell has the accuracy with the
+default minimum_count first, and that with 1 in brackets.
 """
 
 import sys
@@ -37,6 +40,8 @@ FEDAVG_SETTINGS: list[Row | None] = [
 ]
 SLOW = 0.0001
 """A tenth of the learning rate, which changes the initial head less."""
+DEFAULT_COUNT = 8
+"""GGEUR's default minimum_count, which a `Case` lowers to 1 unless a row names it."""
 
 
 @dataclass(frozen=True)
@@ -86,8 +91,8 @@ def search(case: Case, tiny: bool) -> dict[str, Found]:
         "LDA": [{"start": "lda", "shrinkage": each, **CLOSED} for each in shrinkages],
         "ridge, every sample alike": [{"balanced": False, "penalty": each, **CLOSED} for each in penalties],
         "ridge, every class alike": [{"penalty": each, **CLOSED} for each in penalties],
-        "the defaults": [{}],
-        "the defaults with penalty 0.03": [{"penalty": 0.03}],
+        "the defaults": [{}],  # as the first number of its test cell has the default minimum_count
+        "centred, from ridge with penalty 0.03": [{"penalty": 0.03}],
     }
     found = {name: best_of(case, rows, seeds) for name, rows in candidates.items()}
     for name in ("LDA", "ridge, every class alike"):
@@ -108,16 +113,18 @@ def pick(found: dict[str, Found]) -> str:
 def heads_table(case: Case, seeds: Sequence[int], tiny: bool) -> str:
     """All rows with their chosen settings and test accuracies; the chosen row is bold."""
     rows = [
-        [name, "", "", f"{mean(as_published(case, seed, generated) for seed in seeds):.1f}", ""]
+        [name, "", "", f"{mean(as_published(case, seed, generated) for seed in seeds):.1f}"]
         for name, generated in {"reimplemented FedAvg": False, "reimplemented GGEUR": True}.items()
     ]
     found = search(case, tiny)
     picked = pick(found)
     for name, each in found.items():
-        test, withheld = (_tested(case, each.settings, seeds, minimum) for minimum in (1, 8))
-        cells = [name, _chosen(each.settings), f"{each.mean:.1f} ± {each.error:.1f}", test, withheld]
+        test = _tested(case, each.settings, seeds, DEFAULT_COUNT)
+        if not _is_fedavg(each.settings):
+            test += f" ({_tested(case, each.settings, seeds, 1)})"
+        cells = [name, _chosen(each.settings), f"{each.mean:.1f} ± {each.error:.1f}", test]
         rows.append([f"**{cell}**" if name == picked and cell else cell for cell in cells])
-    return table((case.name, "chosen", "validation", "test", "test, minimum_count 8"), rows)
+    return table((case.name, "chosen", "validation, minimum_count 1", "test (with minimum_count 1)"), rows)
 
 
 def baseline_table(cases: Sequence[Case], seeds: Sequence[int], tiny: bool) -> str:
@@ -125,10 +132,10 @@ def baseline_table(cases: Sequence[Case], seeds: Sequence[int], tiny: bool) -> s
     rows = []
     for case in cases:
         fedavg = best_of(case, FEDAVG_SETTINGS[: 1 if tiny else None], case.validation_seeds[: 1 if tiny else 4])
-        columns: list[Row | None] = [fedavg.settings, {}, {"minimum_count": 8}]
+        columns: list[Row | None] = [fedavg.settings, {"minimum_count": DEFAULT_COUNT}, {"minimum_count": 1}]
         cells = [spread([case.accuracies(seed, settings)[-1] for seed in seeds]) for settings in columns]
         rows.append([case.name, _chosen(fedavg.settings), *cells])
-    return table(("case", "FedAvg's setting", "FedAvg, tuned", "the defaults", "with minimum_count 8"), rows)
+    return table(("case", "FedAvg's setting", "FedAvg, tuned", "the defaults", "with minimum_count 1"), rows)
 
 
 def _chosen(settings: Row | None) -> str:
@@ -136,10 +143,12 @@ def _chosen(settings: Row | None) -> str:
     return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
+def _is_fedavg(settings: Row | None) -> bool:
+    return settings is None or "optimizer" in settings
+
+
 def _tested(case: Case, settings: Row | None, seeds: Sequence[int], minimum: int) -> str:
     """Mean test accuracy in the final round; minimum_count applies only with GGEUR."""
-    if (settings is None or "optimizer" in settings) and minimum > 1:
-        return ""
     chosen = None if settings is None else {**settings, "minimum_count": minimum}
     test = mean(case.accuracies(seed, chosen)[-1] for seed in seeds)
     print(f"{case.name} {chosen}: test {test:.2f}", file=sys.stderr, flush=True)
