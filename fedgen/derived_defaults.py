@@ -30,6 +30,7 @@ Stage = Literal["settings", "start", "data", "trial", "model", "method"]
 # fmt: off
 DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("settings", "model.name; federation.evaluate_every", "settings.choice:with_gan_model"),
+    ("settings", "model.networks, latent; training.optimizer, steps", "fedsyn.defaults:with_fedsyn_networks"),
     ("settings", "training.method.shared", "settings.choice:with_shared_directions"),
     ("settings", "training.optimizer, auto_optimizer", "settings.choice:with_method_optimizer"),
     ("settings", "training.auto_schedule", "settings.choice:with_default_schedule"),

@@ -2,7 +2,7 @@
 
 python -m benchmarks.fedsyn [--tiny] [SEED ...] [PART ...]
 
-Parts: digits, mnist, byzantine. The last two need FEDGEN_DATA_DIR.
+Parts: defaults, longer, replay, digits, mnist, byzantine. All except digits need FEDGEN_DATA_DIR.
 Runs that were measured before are read from the folder FEDGEN_BENCHMARK_RUNS, if it is set.
 
 TSTR: a classifier is trained on samples and tested on real test images; its seed is fixed. Cells are the mean and the
@@ -12,10 +12,14 @@ standard deviation over the seeds. Everything was chosen on images of the traini
 from collections.abc import Callable
 
 from benchmarks.fedsyn.byzantine import byzantine
+from benchmarks.fedsyn.label_skew import defaults, longer, replay
 from benchmarks.fedsyn.quality import digits, mnist
 from benchmarks.helpers.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
+    "defaults": defaults,
+    "longer": longer,
+    "replay": replay,
     "digits": digits,
     "mnist": mnist,
     "byzantine": byzantine,

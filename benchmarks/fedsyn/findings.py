@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from benchmarks.fedsyn.setting import Tables, merged
+from benchmarks.fedsyn.setting import BASE, Tables, merged
 from fedgen import Experiment, run
 
 KEPT = "FEDGEN_BENCHMARK_RUNS"
@@ -27,12 +27,12 @@ class Finding:
     megabytes: float
 
 
-def run_cached(seed: int, *changes: Tables) -> Finding:
+def run_cached(seed: int, *changes: Tables, base: Tables = BASE) -> Finding:
     """Run one experiment, or read what was found before.
 
     Raises FedgenError if it fails.
     """
-    tables = merged(*changes, {"experiment": {"seed": seed}})
+    tables = merged(*changes, {"experiment": {"seed": seed}}, base=base)
     name = sha256(json.dumps(tables, sort_keys=True).encode()).hexdigest()[:16]
     kept = Path(os.environ[KEPT], f"{name}.json") if KEPT in os.environ else None
     if kept is not None and kept.exists():

@@ -42,9 +42,9 @@ class Mnist3000:
         return replace(whole, x=whole.x[drawn], y=whole.y[drawn])
 
 
-def merged(*changes: Tables) -> dict[str, dict[str, Any]]:
+def merged(*changes: Tables, base: Tables = BASE) -> dict[str, dict[str, Any]]:
     """The common settings with changes, later ones first."""
-    tables = {name: dict(table) for name, table in BASE.items()}
+    tables = {name: dict(table) for name, table in base.items()}
     for change in changes:
         for name, table in change.items():
             tables[name] = {**tables.get(name, {}), **table}

@@ -182,7 +182,10 @@ SPSA = Workload(
 )
 FLAG = {"aggregation": {"rule": "flag"}, "byzantine": {"clients": ATTACKERS, "attack": "alie"}}
 GOSSIP = {"federation": {"mode": "gossip"}, "aggregation": {"wrappers": ["variance_correction"]}}
-FEDSYN = {"model": {"name": "gan", "networks": "dcgan32"}, "training": {"method": {"name": "fedsyn", "judged": 64}}}
+FEDSYN = {
+    "model": {"name": "gan", "networks": "dcgan32"},
+    "training": {"method": {"name": "fedsyn", "replay": 0.0, "judged": 64}},
+}
 
 WORKLOADS = {
     "mlp": Workload(mlp, (784,), 1000, 100, 6, 10),

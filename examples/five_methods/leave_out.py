@@ -32,7 +32,7 @@ DIFFUSION = {"training.method": {"name": "exact_diffusion", "half_life": 0}}
 LAST_LAYER = {**SHORT, "model.trained": "head"}
 VARIANTS = {
     "all five": Variant(),
-    "without GGEUR: a GAN from noise": Variant({"model.networks": "mlp"}),
+    "without GGEUR: a GAN from noise": Variant({"model.networks": "mlp", "training.method.replay": 0.0}),
     "without FedSyn: GGEUR's Gaussians": Variant({"federation.rounds": 0}),
     "without both: no synthetic samples": Variant(None),
     "exact diffusion instead of both": Variant(None, DIFFUSION),

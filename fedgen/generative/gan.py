@@ -14,11 +14,15 @@ from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
 from fedgen.generative.base import Augmentation, HasFeatures, HasGradientPenalty, Judged, Objective, Shape, one_hot
 from fedgen.generative.gaussian import GaussianGenerator
+from fedgen.machine.random_generator import evaluating
 
 Output = Literal["unit", "symmetric", "linear"]
 
 RANGES: Mapping[Output, tuple[float, float]] = {"unit": (0.0, 1.0), "symmetric": (-1.0, 1.0)}
 """Output function -> least and greatest value of the samples that it can make."""
+
+SAMPLING = "sampling"
+"""In place of a turn, it asks a `Gan` for samples."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +102,7 @@ class Gan(nn.Module):
 
     @property
     def penalises_gradient(self) -> bool:
-        """Whether the discriminator's loss contains a gradient, which only autograd computes."""
+        """Whether the discriminator's loss contains a gradient."""
         return isinstance(self.design.objective, HasGradientPenalty)
 
     @property
@@ -115,8 +119,14 @@ class Gan(nn.Module):
 
         drawn[b, normals + uniforms] holds one latent vector (two with `diversity`), then the uniform numbers for the
         real and for the generated sample, and one for a gradient penalty.
+
+        With `SAMPLING`, return the generator's samples [b, ...] in evaluation mode, for the latent vectors `drawn`.
         """
-        normals, of_real, of_fake = self.split_draws(drawn)
+        if turn == SAMPLING:
+            with evaluating(self.generator):
+                return self.generate(drawn, y)
+
+        normals, of_real, of_fake = self._split_draws(drawn)
         latent = self.design.form.latent
         z, other_z = normals[:, :latent], normals[:, latent:]
         if turn == "generator":
@@ -163,14 +173,14 @@ class Gan(nn.Module):
             lambda mixed: self.judge(mixed, y).realness, real_batch, fake_batch, mixing
         )
 
-    def split_draws(self, drawn: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def _split_draws(self, drawn: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Split `drawn` into normal numbers, and uniform ones for the real and for the generated samples."""
         width = sum(self.widths)
         normal, of_real, of_fake, _ = drawn.split([self.normals, width, width, self.uniforms - 2 * width], 1)
         return normal, of_real, of_fake
 
     def generate(self, z: Tensor, y: Tensor) -> Tensor:
-        return self.design.form.generate(self.generator, z, y)
+        return self.design.form.generate(self.generator, z.clone(), y)  # a generator may change z in place
 
     def judge(self, x: Tensor, y: Tensor | None = None) -> Judged:
         return Judged(*(self.discriminator(x, y) if self.judges_labels else self.discriminator(x)))
@@ -217,11 +227,8 @@ class BodyGenerator(nn.Module):
         self.classes = classes
         self.body = body
 
-    def inputs(self, z: Tensor, y: Tensor) -> Tensor:
-        return cat([z, one_hot(y, self.classes, z)], 1)
-
     def forward(self, z: Tensor, y: Tensor) -> Tensor:
-        x: Tensor = self.body(self.inputs(z, y))
+        x: Tensor = self.body(cat([z, one_hot(y, self.classes, z)], 1))
         return x
 
 

@@ -57,7 +57,7 @@ class GanModel:
     networks: Annotated[
         Choice,
         PartKind("gan_networks"),
-        Field(description="generator and discriminator, or a custom pair as 'module:Class'"),
+        Field(description="generator and discriminator, or a custom pair as 'module:Class'; for fedsyn: classwise_mlp"),
     ] = MLP
     objective: Annotated[
         Choice,

@@ -61,6 +61,10 @@ BACKDOORS = (
 )
 SEARCHING_ATTACKS = ("alie", "constrained_backdoor", "ipm", "veiled")
 LABELLED_TEXTS = ("text", "tokenised")
+CLASSWISE_MLP = {"name": "classwise_mlp", "hidden": [128, 128], "spectral": False}
+
+FORMS_OF_MLP = ({"name": "mlp", "hidden": [256, 256], "spectral": True}, {"name": "mlp"})
+"""A GAN's default networks were stored with or without their parameters."""
 
 HISTORY: tuple[SettingChange, ...] = (
     # 0.2
@@ -198,6 +202,16 @@ HISTORY: tuple[SettingChange, ...] = (
     # 0.13
     Historical("0.13", "data.split_reading", before=0, where=predicates.has_unpublished_data),
     Historical("0.13", "data.outlier_reading", before=0, where=conditions.may_scale_shaped_inputs_robustly),
+    Since("0.13", "method.replay", of=("fedsyn",), before=0.0),
+    DefaultChanged("0.13", "method.replay", of=("fedsyn",), before=0.0, where=predicates.may_replay),
+    *(DefaultChanged("0.13", "model.networks", of=("gan",), before=form, now=CLASSWISE_MLP) for form in FORMS_OF_MLP),
+    # The defaults that go with these networks. A `where` would give other experiments with these values the identity
+    # of `before`.
+    DefaultChanged("0.13", "model.latent", of=("gan",), before=64, now=16),
+    DefaultChanged("0.13", "training.steps", before=None, now=12),
+    DefaultChanged("0.13", "optimizer.lr", of=("adam",), before=1e-3, now=3e-3),
+    DefaultChanged("0.13", "optimizer.beta1", of=("adam",), before=0.5, now=0.0),
+    DefaultChanged("0.13", "optimizer.beta2", of=("adam",), before=0.9, now=0.99),
 )
 """All changes, oldest first."""
 

@@ -1,7 +1,9 @@
 """Training objectives: one loss of the model's outputs, or several for networks trained in alternation."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from itertools import count
+from math import ceil
 from typing import Protocol, runtime_checkable
 
 import torch
@@ -55,6 +57,44 @@ class TrainingObjective:
         return [name for name, (part, _) in layout.columns.items() if first <= part.start < last]
 
 
+@dataclass(frozen=True)
+class FurtherLoss:
+    """A loss that a method adds to one objective, and that needs inputs of its own besides the clients' samples.
+
+    Attributes:
+        objective: The name of the objective.
+        inputs: [n, steps, b, width], a row for each client and each sample of the objective's steps. If a client has
+            more steps or a larger batch, the rows repeat.
+        losses: losses(call, inputs[b, width]) -> [b]. A CUDA graph records it, so whatever differs between clients or
+            rounds must be among the inputs.
+    """
+
+    objective: str
+    inputs: Tensor
+    losses: Callable[[Call, Tensor], Tensor]
+
+    def added_to(self, objective: TrainingObjective) -> TrainingObjective:
+        """Return an objective with this loss if it is the named one. The inputs then follow its numbers in `drawn`."""
+        if objective.name != self.objective:
+            return objective
+        width = objective.normals + objective.uniforms
+
+        def compute_losses(call: Call, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
+            return objective.losses(call, x, y, drawn[:, :width]) + self.losses(call, drawn[:, width:])
+
+        return replace(objective, losses=compute_losses)
+
+    def of_clients(self, clients: Iterable[int]) -> FurtherLoss:
+        return replace(self, inputs=torch.stack([self.inputs[client] for client in clients]))
+
+    def inputs_of(self, step: int, batch_size: int) -> Tensor:
+        """Return the inputs [n, batch_size, width] of a step."""
+        rows = self.inputs[:, step % self.inputs.shape[1]]
+        if batch_size > rows.shape[1]:
+            rows = rows.repeat(1, ceil(batch_size / rows.shape[1]), 1)
+        return rows[:, :batch_size]
+
+
 def weight_losses(losses: Tensor, shares: Tensor | None) -> Tensor:
     """Apply the factors of `TrainingObjective.shares` to losses[b]."""
     return losses if shares is None else losses * shares
@@ -104,11 +144,20 @@ def _columns(turn: str, prefixes: tuple[str, ...], parameters: Layout) -> slice:
 class ObjectiveDraws:
     """The random numbers for the turns of n clients, from one generator per client with seeds[n]."""
 
-    def __init__(self, seeds: list[int], device: torch.device = HOST) -> None:
+    def __init__(self, seeds: list[int], device: torch.device = HOST, further_loss: FurtherLoss | None = None) -> None:
         self._device = device
+        self._further_loss = further_loss
+        self._further_steps = count()
         self._generators = [DeviceNoise(seed, device) for seed in seeds]
 
     def take(self, objective: TrainingObjective, sizes: list[int], width: int) -> Tensor:
+        """Return `drawn`[k, width, ...] of the first k clients' next step, with the inputs of any further loss."""
+        drawn = self._draw(objective, sizes, width)
+        if self._further_loss is None or self._further_loss.objective != objective.name:
+            return drawn
+        return torch.cat([drawn, self._further_loss.inputs_of(next(self._further_steps), width)[: len(sizes)]], 2)
+
+    def _draw(self, objective: TrainingObjective, sizes: list[int], width: int) -> Tensor:
         """Draw [k, width, normals + uniforms] for the first k clients, with zeros beyond each one's `sizes`."""
         shape = len(sizes), width, objective.normals + objective.uniforms
         drawn = (torch.zeros if shape[2] else torch.empty)(shape, device=self._device)  # no kernel for no numbers

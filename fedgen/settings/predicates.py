@@ -153,7 +153,16 @@ def has_privacy(tables: Tables) -> bool:
     """Return whether anything adds the noise of differential privacy."""
     owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]
     has_epsilon = any(get(owner, "epsilon") is not None for owner in owners)
-    return has_epsilon or get(tables, "privacy.release.name", "none") != "none"
+    release = get(tables, "privacy.release")
+    return has_epsilon or (release if isinstance(release, str) else get(release, "name", "none")) != "none"
+
+
+def may_replay(tables: Tables) -> bool:
+    """Return whether `replay = "auto"` of FedSyn may be more than 0. The networks and the data then decide."""
+    if has_privacy(tables) or get(tables, "privacy.sums") == "secure":
+        return False
+    has_statistics = get(tables, "model.networks.name") == "gaussian_residual" and not get(tables, "model.generator")
+    return not has_statistics and get(tables, "training.method.sync") != "discriminator"
 
 
 def trains_all_by_default(tables: Tables) -> bool:

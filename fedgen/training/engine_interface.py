@@ -13,7 +13,7 @@ from fedgen.custom.origin import is_custom
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import seed_rng
 from fedgen.models.model import Model
-from fedgen.models.objectives import ObjectiveDraws, TrainingObjective
+from fedgen.models.objectives import FurtherLoss, ObjectiveDraws, TrainingObjective
 from fedgen.parameters import Array, Tensors
 from fedgen.training.batches import Batches
 from fedgen.training.graphs.step_graphs import StepGraphs
@@ -130,6 +130,7 @@ class Task:
         micro_batch_size: The number of samples per forward pass, if gradients are accumulated.
         batch_size: The largest size to which a GPU may pad a group of texts.
         graphs: The CUDA graphs of the process, by default none.
+        further_loss: A loss that one of the objectives includes, with the clients' inputs for it.
     """
 
     model: Model
@@ -145,6 +146,7 @@ class Task:
     micro_batch_size: int | None = None
     batch_size: int = 1
     graphs: StepGraphs = field(default_factory=lambda: StepGraphs(is_enabled=False))
+    further_loss: FurtherLoss | None = None
 
     def is_plain_sgd(self, optimizer_step: OptimizerStep) -> bool:
         """Return whether the optimiser step is plain SGD, w <- w - lr g."""
@@ -159,8 +161,8 @@ class Task:
 
     def make_draws(self, clients: Sequence[int]) -> ObjectiveDraws:
         """Return the random numbers that these clients draw for their objectives, starting at the first step."""
-        seeds = self.draw_seeds
-        return ObjectiveDraws([] if seeds is None else [int(seeds[client]) for client in clients], self.start.device)
+        seeds = [] if self.draw_seeds is None else [int(self.draw_seeds[client]) for client in clients]
+        return ObjectiveDraws(seeds, self.start.device, self.further_loss and self.further_loss.of_clients(clients))
 
     def parts(self, count: int) -> list[Task]:
         """Split the task into tasks of `count` clients; the last may have fewer."""
@@ -178,6 +180,7 @@ class Task:
             seeds=None if self.seeds is None else self.seeds[clients],
             buffers={name: value[clients] for name, value in self.buffers.items()},
             draw_seeds=None if self.draw_seeds is None else self.draw_seeds[clients],
+            further_loss=self.further_loss and self.further_loss.of_clients(range(len(self.start))[clients]),
         )
 
     def seed(self, client: int) -> None:

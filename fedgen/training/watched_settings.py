@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedgen.basics.used_settings import ANY_EPOCHS, OPTIMIZER, MarksReads, mark_used
 from fedgen.contracts import Block
-from fedgen.models.objectives import LossTerm
+from fedgen.models.objectives import FurtherLoss, LossTerm
 from fedgen.training.batches import Batches
 from fedgen.training.engine_interface import Task, Trained
 from fedgen.training.learner import Learner
@@ -45,9 +45,10 @@ class WatchedTrainer(MarksReads, Trainer):
         control: Tensor | None = None,
         objectives: Collection[str] | None = None,
         extra_loss: LossTerm | None = None,
+        further_loss: FurtherLoss | None = None,
     ) -> Trained:
         self._mark("fit", "precision")
-        return super().train(block, control, objectives, extra_loss)
+        return super().train(block, control, objectives, extra_loss, further_loss)
 
     def _build_task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
         self._mark(*OF_BATCHES, *OF_STEPS)

@@ -4,7 +4,7 @@ These are the ones that the user has written and that are not the default, and t
 *variant*. A caption adds the `STRENGTHS` of the attack and of the partition.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
 from fedgen.basics.json_types import Table
@@ -18,13 +18,17 @@ ATTACK, PARTITION = "byzantine.attack", "data.partition"
 COMPONENTS = (METHOD, "training.wrappers", "aggregation.rule", "aggregation.wrappers", ATTACK)
 """The settings whose display names have these parameters."""
 
-VARIANTS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
-    "fedsyn": {"model.networks": ("gaussian_residual",), "sync": ("generator", "discriminator")},
-    "flag": {"form": ("weighted",)},
-    "ggeur": {"mode": ("centred",), "start": ("ridge", "lda", "nearest_mean")},
-    "variance_correction": {"policy": ("auto",)},
+VARIANTS: Mapping[str, Mapping[str, Callable[[object], bool]]] = {
+    "fedsyn": {
+        "model.networks": lambda networks: networks == "gaussian_residual",
+        "sync": lambda sync: sync in ("generator", "discriminator"),
+        f"{METHOD}.replay": lambda weight: weight not in (None, 0, "auto"),  # "auto" until a run has begun
+    },
+    "flag": {"form": lambda form: form == "weighted"},
+    "ggeur": {"mode": lambda mode: mode == "centred", "start": lambda start: start in ("ridge", "lda", "nearest_mean")},
+    "variance_correction": {"policy": lambda policy: policy == "auto"},
 }
-"""Component -> a parameter, or the dotted key of another setting -> the values that its paper does not have."""
+"""Component -> a parameter as requested, or a dotted key as resolved -> whether its paper lacks that value."""
 
 STRENGTHS: Mapping[str, tuple[str, ...]] = {
     ATTACK: ("scale", "strength", "epsilon", "z", "b", "share", "boost", "value", "noise", "radius"),
@@ -87,10 +91,10 @@ def variant_keys(run: RunSettings) -> Collection[str]:
 def _variant_of(run: RunSettings, key: str, component: Mapping[str, Any]) -> Table:
     """Return {dotted key: value} of the settings in which a component departs from its paper."""
     found = {}
-    for setting, own_values in VARIANTS.get(component["name"], {}).items():
+    for setting, is_unpublished in VARIANTS.get(component["name"], {}).items():
         is_parameter = "." not in setting
         value = component.get(setting) if is_parameter else name_of(get(run.config, setting))
-        if value in own_values:
+        if is_unpublished(value):
             found[f"{key}.{setting}" if is_parameter else setting] = value
     return found
 

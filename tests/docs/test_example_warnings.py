@@ -14,6 +14,7 @@ DATA_SETS = {
     "adult": ["adult/adult.csv.gz"],
     "diloco": ["banking77/train.csv"],
     "fedsyn-mnist": ["mnist/mnist.npz"],
+    "fedsyn-usps": ["usps"],
     "ggeur-banking": ["banking77/minilm.npz"],
     "ggeur-mnist": ["mnist/mnist.npz"],
     "ggeur-office": ["office_caltech10/mobilenetv1_pw12.npz"],

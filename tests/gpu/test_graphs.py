@@ -113,7 +113,7 @@ IMAGES = TensorDataset(torch.rand(48, 1, 8, 8, generator=torch.Generator().manua
 GAN_TABLES = {
     "data": {"train": IMAGES, "test": IMAGES, "clients": 2, "partition": "iid"},
     "model": GAN,
-    "training": {"method": {"name": "fedsyn", "classifiers": ["logistic"], "judged": 20}},
+    "training": {"method": {"name": "fedsyn", "replay": 3.0, "classifiers": ["logistic"], "judged": 20}},
 }
 SPSA = {"method": {"name": "spsa", "samples": 4}, "optimizer": {"lr": 0.01}}
 RECORDED = {
@@ -124,13 +124,13 @@ RECORDED = {
     "SPSA": {"model": {"name": Net}, "training": SPSA},
     "vmap": {"training": {"engine": "vmap"}},
     "a cached tensor": {"model": {"name": Cached}, "training": {"batch_size": 5, "epochs": 2}},
+    "GAN with replay": GAN_TABLES,
     "bf16": {"model": {"name": normalised}, "training": {"precision": "bf16"}},
     "SCAFFOLD": {"model": {"name": normalised}, "training": {"method": "scaffold", "proximal": 0.1, "clip_norm": 1.0}},
     "spectral norm": {"model": {"name": with_spectral_norm}},
     "a constraint": {"model": {"name": Constrained}},
     "LSTM": {"model": {"name": Recurrent}},
     "checkpoints": {"model": {"name": with_blocks}, "training": {"checkpoint_activations": True}},
-    "GAN": GAN_TABLES,
     "SPSA with compute_loss": {"model": {"name": Net}, "training": SPSA | {"compute_loss": with_scalars}},
 }
 
@@ -141,7 +141,7 @@ def in_ci(cases, number):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("case", in_ci(RECORDED, 7))
+@pytest.mark.parametrize("case", in_ci(RECORDED, 8))
 def test_graphs_change_no_bit(case, run, passes, monkeypatch):
     recorded = run(**RECORDED[case])
     assert graph_notes(recorded) == []

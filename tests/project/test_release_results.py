@@ -20,6 +20,10 @@ BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
     ("regression", aspect): "rows with equal inputs stay on one side of the split" for aspect in ("hashes", "metrics")
+} | {
+    (name, aspect): "GANs are trained by autograd, and FedSyn replays"
+    for name in ("fedsyn", "servergen")
+    for aspect in ("hashes", "metrics")
 }
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
 

@@ -32,7 +32,7 @@ from fedgen.machine.process import Kernels
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.stored_parts import engines_with
 from fedgen.streams import Streams
-from fedgen.training.engines.choose import operations
+from fedgen.training.engines.operation_counts import count_operations
 from fedgen.training.engines.stacking_trial import check_autocast
 
 ABOUT_DEVICES = re.compile(r"cuda|gpu|cpu|device", re.IGNORECASE)
@@ -119,7 +119,7 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
     engine, reason = engine_of(experiment, model, dataset)
     client_optimizer(experiment, model, engine)  # only to try it on this device
     trains_one_by_one = engine in engines_with("one_by_one")  # only then does a block's size depend on the operations
-    operation_count = operations(model, dataset.x, dataset.y) if trains_one_by_one else None
+    operation_count = count_operations(model, dataset.x, dataset.y) if trains_one_by_one else None
     return replace(ProbeResult.of(model, engine, reason), operations=operation_count)
 
 

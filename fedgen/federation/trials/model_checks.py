@@ -27,7 +27,7 @@ from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
-from fedgen.training.engines.choose import TRIAL_SAMPLES
+from fedgen.training.engines.obstacles import TRIAL_SAMPLES
 
 
 def first_samples(dataset: Dataset, model: Model, count: int = TRIAL_SAMPLES) -> tuple[Tensor, Tensor]:

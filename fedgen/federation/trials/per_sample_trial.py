@@ -11,22 +11,30 @@ from fedgen.machine.random_generator import generator_state, isolated_rng, seed_
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_trained_parameters
 from fedgen.privacy.dp_sgd import unfused_attention
-from fedgen.training.engines.choose import DIVIDES_BY_WEIGHT, shared_state, vmap_fails
+from fedgen.training.engines.obstacles import (
+    DIVIDES_BY_WEIGHT,
+    draws_in_training,
+    find_lockstep_obstacle,
+    find_shared_state,
+    find_vmap_obstacle,
+)
 from fedgen.training.engines.stacking_trial import draws_randomly, training_losses
 
 
 def per_sample_engine(setting: str, model: Model, dataset: Dataset, precision: str) -> str:
     """Return "vmap" or "sequential". Raises SettingError if a sample could act on more than its own gradient."""
     x, y = first_samples(dataset, model)
-    why_not_vmap = ""
+    why_not_vmap = None
     if setting != "sequential":
         with unfused_attention():
-            why_not_vmap = vmap_fails(model, x, y, precision)
+            why_not_vmap = find_lockstep_obstacle(model) or find_vmap_obstacle(
+                model, x, y, draws=draws_in_training(model, x, y), precision=precision
+            )
         if not why_not_vmap:
             return "vmap"
     # The mean over a sample's tokens or pixels is a loss of its own. A weight of its class would cancel out.
     has_weighted_classes = getattr(model.loss, "weigh_batch", None) and y.dim() == 1
-    if reason := shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _find_leak(model, x, y)):
+    if reason := find_shared_state(model) or (DIVIDES_BY_WEIGHT if has_weighted_classes else _find_leak(model, x, y)):
         raise SettingError(
             f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
             "another one, or normalise with GroupNorm or LayerNorm"

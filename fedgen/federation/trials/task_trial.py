@@ -32,7 +32,7 @@ from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel, SavedTaskModel
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
-from fedgen.training.engines.choose import TRIAL_SAMPLES
+from fedgen.training.engines.obstacles import TRIAL_SAMPLES
 from fedgen.training.engines.stacking_trial import probe_training
 
 TEST_LOOP_ADVICE = "; to evaluate in another way than you train, name a test loop as training.evaluate"

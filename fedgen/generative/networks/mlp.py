@@ -15,6 +15,7 @@ from fedgen.registry import register
 SLOPE = 0.2
 
 Width = Annotated[int, Field(ge=1)]
+Widths = Annotated[tuple[Width, ...], Field(strict=False, min_length=1, description="widths of the hidden layers")]
 Spectral = Annotated[bool, Field(description="apply spectral normalisation to the discriminator")]
 
 
@@ -29,9 +30,7 @@ class MlpNetworks(GanNetworks):
     82689
     """
 
-    hidden: Annotated[
-        tuple[Width, ...], Field(strict=False, min_length=1, description="widths of the hidden layers")
-    ] = (256, 256)
+    hidden: Widths = (256, 256)
     spectral: Spectral = True
 
     def generator(self, latent: int, classes: int, shape: Shape) -> nn.Module:

@@ -10,16 +10,14 @@ from torch import Tensor, nn
 
 from fedgen.errors import SettingError
 from fedgen.models.model import Model
-from fedgen.models.objectives import AlternatingModel, LossTerm, TrainingObjective
+from fedgen.models.objectives import LossTerm, TrainingObjective
 from fedgen.parameters import Array
 from fedgen.registry import register
-from fedgen.training.engine_interface import Task, Trained, train_in_parts
+from fedgen.training.engine_interface import Task, Trained
 from fedgen.training.engines.lockstep import LockstepStep, StepGradients, in_lockstep
+from fedgen.training.engines.sequential import Sequential
 from fedgen.training.engines.stacked_losses import Objective, objective_of
 from fedgen.training.layers import LAYERS, Arrays, Draws, Dropout, Layer
-
-TOGETHER = 2_000_000
-"""The total parameter count of the GAN clients that train together."""
 
 
 @register("engine", "stacked")
@@ -27,55 +25,28 @@ TOGETHER = 2_000_000
 class Stacked:
     """Batched matrix products over the block, for sequences of known layers.
 
-    While all clients still hold the start row, the forward pass is one product over all their samples.
+    While all clients still hold the start row, the forward pass is one product over all their samples. A GAN has
+    no stacked form, and is handed to the sequential engine.
     """
 
     engine_traits: ClassVar[tuple[str, ...]] = ("host_only", "losses_only")
 
     def needs_seeds(self, model: Model) -> bool:
-        return not _in_turns(model) and network_of(model).draws
+        return model.alternates or network_of(model).draws
 
     def train(self, task: Task) -> Trained:
-        if _in_turns(task.model):
-            return self._in_turns(task)
+        if task.model.alternates:
+            return Sequential().train(task)
         with np.errstate(all="ignore"):  # admission rejects a client that diverges
             return in_lockstep(
                 task, [gradients_of(task.model, optimizer_step.objective) for optimizer_step in task.optimizer_steps]
             )
 
-    def _in_turns(self, task: Task) -> Trained:
-        """Train a GAN in groups of clients whose rows, gradients and moments fit the cache."""
-        count = max(1, TOGETHER // task.model.layout.size)
-        return train_in_parts(_train_together, task, count)
-
-
-@lru_cache(maxsize=8)
-def _in_turns(model: Model) -> bool:
-    """Return whether the model is a GAN, without importing the GAN code for other models."""
-    if not isinstance(model.module, AlternatingModel):
-        return False
-    from fedgen.generative.gan import Gan
-
-    return isinstance(model.module, Gan)
-
-
-def _train_together(task: Task) -> Trained:
-    from fedgen.training.engines.backward.turns import GanGradients
-
-    gan_gradients = GanGradients(task.model)
-    return in_lockstep(
-        task, [gan_gradients.gradients_of(optimizer_step.objective) for optimizer_step in task.optimizer_steps]
-    )
-
 
 def gradients_of(model: Model, objective: TrainingObjective) -> StepGradients:
-    """Return the gradient function of a goal. Raises SettingError if the model has no stacked form."""
-    if not _in_turns(model):
-        head = _find_head(model) if objective.term else (0, 0)
-        return partial(network_of(model).gradients_of, term=objective.term, head=head)
-    from fedgen.training.engines.backward.turns import GanGradients
-
-    return GanGradients(model).gradients_of(objective)
+    """Return the gradient function of an objective. Raises SettingError if the model has no stacked form."""
+    head = _find_head(model) if objective.term else (0, 0)
+    return partial(network_of(model).gradients_of, term=objective.term, head=head)
 
 
 def _find_head(model: Model) -> tuple[int, int]:

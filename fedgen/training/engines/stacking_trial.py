@@ -234,10 +234,10 @@ def check_autocast(model: Model, x: Tensor, y: Tensor, precision: str) -> None:
         )
 
 
-def lockstep_fails(
+def matches_autograd(
     model: Model, x: Tensor, y: Tensor, objective: TrainingObjective, gradients_of: StepGradients
-) -> str:
-    """Describe why an engine's gradients on padded batches differ from autograd's in this turn, or return ""."""
+) -> bool:
+    """Return whether an engine's gradients on padded batches are those of autograd in this turn."""
     real = x[:2]
     count = len(real)
 
@@ -273,8 +273,8 @@ def lockstep_fails(
                 seed_rng(0)
                 gradients_of(step)
             if not _close(gradients, expected):
-                return "its samples do not count one by one: others of the batch, or padding, change its gradients"
-    return ""
+                return False
+    return True
 
 
 def _close(gradients: Tensor, expected: Tensor) -> bool:

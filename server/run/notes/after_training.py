@@ -18,6 +18,7 @@ from fedgen.custom.bugs import raise_unless_custom
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
+from fedgen.fedsyn.defaults import OPTIMIZER, STEPS, has_default_networks
 from fedgen.files.atomic import Unwritable
 from fedgen.files.shared.outages import Unavailable
 from fedgen.files.shared.ownership import TakenOver
@@ -217,6 +218,8 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
 def _gan_remedy(federation: Federation) -> str:
     training = federation.experiment.training
     suggested = federation.method_traits.suggested
+    if has_default_networks(federation.experiment.model_dump()):
+        suggested = {**suggested, "optimizer": OPTIMIZER, "steps": STEPS}
     defaults = TrainingSection.model_validate(suggested)
     if all(getattr(training, key) == getattr(defaults, key) for key in suggested):
         return "train longer"

@@ -63,6 +63,14 @@ def test_fedsyn_from_gaussians_is_a_variant():
     assert table.rows[0].names[0] == "FedSyn variant (networks gaussian_residual)"
 
 
+def test_fedsyn_with_replay_is_a_variant():
+    methods = {"name": "fedsyn", "replay": 3.0}, "servergen"
+    table = table_with(*({"training": {"method": method}, "model": {"networks": "mlp"}} for method in methods))
+    assert table.rows[0].names[0].startswith("FedSyn variant (replay 3")
+    table = table_with(*({"training": {"method": {"name": "fedsyn", "replay": weight}}} for weight in (0.0, 3.0)))
+    assert ["variant" in name for name in names_in(table)] == [False, True]
+
+
 @pytest.mark.parametrize("write", [as_paper_table, as_text])
 def test_components_that_all_rows_share_are_stated(write):
     byzantine = {"clients": 2, "attack": {"name": "label_flip", "source": 3, "target": 8}}

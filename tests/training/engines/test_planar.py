@@ -11,7 +11,8 @@ from benchmarks.helpers.networks import LeNet5, ResNet8
 from fedgen import registry
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
-from fedgen.training.engines.choose import choose_engine, normalises_planes
+from fedgen.training.engines.choose import choose_engine
+from fedgen.training.engines.operation_counts import normalises_planes
 from fedgen.training.optimizers import Sgd
 
 IMAGES = torch.randn(4, 3, 32, 32, generator=torch.Generator().manual_seed(0))  # samples, channels, height, width
@@ -37,11 +38,11 @@ def test_residual_networks_with_group_norm_are_faster_in_planes(module: type[nn.
 
 
 @pytest.mark.parametrize(
-    ("setting", "torch_for", "engine"),
-    [("auto", "", "planar"), ("sequential", "", "sequential"), ("auto", "training.device = 'cuda'", "sequential")],
+    ("setting", "needs_torch", "engine"),
+    [("auto", False, "planar"), ("sequential", False, "sequential"), ("auto", True, "sequential")],
 )
-def test_auto_chooses_planar_only_on_the_cpu(setting: str, torch_for: str, engine: str) -> None:
-    choose = partial(choose_engine, setting, model_of(ResNet8), IMAGES, CLASSES, torch_for, largest=1_000)
+def test_auto_chooses_planar_only_on_the_cpu(setting: str, needs_torch: bool, engine: str) -> None:
+    choose = partial(choose_engine, setting, model_of(ResNet8), IMAGES, CLASSES, needs_torch, largest=1_000)
     assert choose(batch_size=32) == (engine, "")
 
 

@@ -22,7 +22,7 @@ from fedgen.models.objectives import ObjectiveDraws, TrainingObjective, objectiv
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.engine_interface import Task, Trained, optimizer_steps_of
-from fedgen.training.engines import stacked
+from fedgen.training.engines import obstacles
 from fedgen.training.engines.choose import choose_engine
 from fedgen.training.engines.stacking_trial import probe_training
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd, fuse_optimizer
@@ -189,17 +189,13 @@ def test_derivatives_are_gradients_and_train_nothing(engine: str) -> None:
 @pytest.mark.release(unless=["diverse as it is"])
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=10)
-@given(
-    counts=st.lists(st.integers(1, 9), min_size=1, max_size=3), seed=st.integers(0, 1000), together=st.integers(1, 3)
-)
-def test_stacked_trains_every_kind_of_gan(name: str, counts: list[int], seed: int, together: int) -> None:
+@given(counts=st.lists(st.integers(1, 9), min_size=1, max_size=3), seed=st.integers(0, 1000))
+def test_vmap_trains_every_kind_of_gan(name: str, counts: list[int], seed: int) -> None:
     model = kind(name)
     task = task_of(model, counts, Sgd(lr=0.03), seed)
     slow = registry.build("engine", "reference", {}).train(task)
     assume((slow.rows - task.start).norm(dim=1).max() < DIVERGED)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stacked, "TOGETHER", together * model.layout.size)
-        assert_close(registry.build("engine", "stacked", {}).train(task), slow, task.start)
+    assert_close(registry.build("engine", "vmap", {}).train(task), slow, task.start)
 
 
 def test_fused_adam_matches_plain_adam() -> None:
@@ -277,9 +273,9 @@ def with_own_generator() -> Model:
 @pytest.mark.parametrize(
     ("model", "engine"),
     [
-        (gan(), "stacked"),
-        (kind("dcgan"), "stacked"),
-        (with_objective(Featured()), "stacked"),
+        (gan(), "vmap"),
+        (kind("dcgan"), "vmap"),
+        (with_objective(Featured()), "vmap"),
         (with_objective(Averaging()), "sequential"),
         (with_objective(Halved()), "vmap"),
         (with_own_generator(), "vmap"),
@@ -289,9 +285,24 @@ def with_own_generator() -> Model:
 def test_the_engine_of_a_gan_is_found_by_trial(model: Model, engine: str) -> None:
     x, y = torch.rand(8, *SHAPE), torch.randint(CLASSES, (8,))
     assert choose_engine("auto", probe_training(model, x, y), x, y)[0] == engine
-    if engine != "stacked":
-        with pytest.raises(SettingError, match=r"training\.engine 'stacked' cannot train this model"):
-            choose_engine("stacked", model, x, y)
+    assert choose_engine("stacked", model, x, y)[0] == "stacked"  # which hands it to the sequential engine
+    if engine != "vmap":
+        with pytest.raises(SettingError, match=r"training\.engine 'vmap' cannot train this model"):
+            choose_engine("vmap", model, x, y)
+
+
+def test_the_trial_in_bfloat16_runs_every_turn_although_gradients_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+    model, tried = gan(), []
+
+    def matches_only_in_float32(model: Model, x: Tensor, y: Tensor, objective: TrainingObjective, _: object) -> bool:
+        if torch.is_autocast_enabled("cpu"):
+            tried.append(objective.name)
+        return not tried
+
+    monkeypatch.setattr(obstacles, "matches_autograd", matches_only_in_float32)
+    x, y = torch.rand(8, *SHAPE), torch.randint(CLASSES, (8,))
+    assert choose_engine("vmap", model, x, y, precision="bf16").engine == "vmap"
+    assert tried == [objective.name for objective in model.objectives]
 
 
 @pytest.mark.ci

@@ -6,7 +6,7 @@ from torch.utils.data import TensorDataset
 
 from fedgen import Experiment
 from fedgen.federation import Federation
-from fedgen.training.engines.choose import PASSES, convolutions
+from fedgen.training.engines.operation_counts import PASSES, count_conv_operations
 
 
 def test_convolutions_count_the_same_under_lora():
@@ -17,4 +17,4 @@ def test_convolutions_count_the_same_under_lora():
         experiment = Experiment(
             data=data, model={"name": module, "trained": trained}, training={"engine": "sequential"}
         )
-        assert convolutions(Federation(experiment).learner.model, samples.tensors[0]) == PASSES * 2 * 16 * 27
+        assert count_conv_operations(Federation(experiment).learner.model, samples.tensors[0]) == PASSES * 2 * 16 * 27
