@@ -30,7 +30,8 @@ Stage = Literal["settings", "start", "data", "trial", "model", "method"]
 # fmt: off
 DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("settings", "model.name; federation.evaluate_every", "settings.choice:with_gan_model"),
-    ("settings", "model.networks, latent; training.optimizer, steps", "fedsyn.defaults:with_fedsyn_networks"),
+    ("settings", "model.networks, latent; training.optimizer, steps",
+     "settings.gan_defaults:with_fedsyn_networks"),
     ("settings", "training.method.shared", "settings.choice:with_shared_directions"),
     ("settings", "training.optimizer, auto_optimizer", "settings.choice:with_method_optimizer"),
     ("settings", "training.auto_schedule", "settings.choice:with_default_schedule"),
@@ -40,12 +41,12 @@ DEFAULTS: tuple[tuple[Stage, str, str], ...] = (
     ("settings", "model.loss, metrics; data.partition", "settings.data_defaults:with_record_defaults"),
     ("settings", "model.metrics; data.partition", "settings.data_defaults:with_numeric_targets"),
     ("settings", "data.split_seed", "settings.data_defaults:with_split_of_weights"),
-    ("settings", "aggregation.weights", "settings.selection_defaults:with_importance_weights"),
+    ("settings", "aggregation.weights", "settings.choice:with_importance_weights"),
     ("settings", "training.auto_optimizer, auto_schedule", "settings.regression_defaults:with_regression_defaults"),
     ("settings", "those that the method implies", "settings.choice:with_implied"),
     ("settings", "federation.rounds; data.validation", "settings.choice:with_rounds"),
     ("settings", "model.loss, metrics; data.partition", "settings.choice:with_language_defaults"),
-    ("settings", "model.latent, objective", "settings.choice:with_gan_defaults"),
+    ("settings", "model.latent, objective", "settings.gan_defaults:with_gan_defaults"),
 
     ("start", "training.device", "federation.defaults.resolve_auto:resolve_device"),
     ("start", "model.trained; gossip.seed_agreement", "federation.defaults.adapter_settings:with_lora_settings"),

@@ -11,7 +11,6 @@ The steps of the paper are in `method.py`:
 The other files are fedgen's own:
 
 - `replay.py`: the loss by which a client's generator keeps the classes that the client lacks.
-- `defaults.py`: the default networks, with their optimiser and steps.
 - `servergen.py`: the variant in which clients train only discriminators, and the server trains the generator.
 - `base.py`: what both methods share.
 - `gaussian_setup.py`: an exchange before round 0, for generators that start from a Gaussian per class.

@@ -18,7 +18,6 @@ from fedgen.custom.bugs import raise_unless_custom
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
-from fedgen.fedsyn.defaults import OPTIMIZER, STEPS, has_default_networks
 from fedgen.files.atomic import Unwritable
 from fedgen.files.shared.outages import Unavailable
 from fedgen.files.shared.ownership import TakenOver
@@ -34,6 +33,7 @@ from fedgen.server.store.file_names import ENVIRONMENT, STUDY
 from fedgen.server.store.logs import Journal, each_event
 from fedgen.server.store.per_client.client_store import Unreadable
 from fedgen.server.store.run_folder import needs_script, read_object, resume_command
+from fedgen.settings.gan_defaults import OPTIMIZER, STEPS, has_default_networks
 from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import Metrics, RoundRecord
 from fedgen.tracking.result import State

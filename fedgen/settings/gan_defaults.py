@@ -1,25 +1,45 @@
-"""FedSyn's default networks, with the latent size, optimiser and steps that were chosen with them on validation data.
-
-Settings are read without torch, so this module does not import it.
-"""
+"""FedSyn's default networks, and the defaults that follow from a GAN's networks."""
 
 from collections.abc import Mapping
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
 from fedgen.settings.changes import as_plain_table
-from fedgen.settings.choice import name_of, with_suggested_optimizer
+from fedgen.settings.choice import Choice, name_of, with_suggested_optimizer
 from fedgen.settings.predicates import Tables, may_replay
 
 NETWORKS = "classwise_mlp"
 LATENT = 16
 OPTIMIZER = {"name": "adam", "lr": 3e-3, "beta1": 0.0, "beta2": 0.99}
 STEPS = 12
+"""FedSyn's default networks, with the settings that were chosen together with them on validation data."""
 
 CONDITIONAL_OBJECTIVES = ("adc", "acgan", "projection")
 
 TABLES = ("model", "training", "privacy")
-"""The tables that decide whether these defaults apply."""
+"""The tables that decide whether these apply."""
+
+
+def with_gan_defaults(tables: Mapping[str, object]) -> Table:
+    """Return the tables with the latent size and objective that suit the networks, unless they name others.
+
+    >>> with_gan_defaults({"model": {"name": "gan", "networks": "gaussian_residual", "objective": "acgan"}})["model"]
+    {'latent': 128, 'objective': 'acgan', 'name': 'gan', 'networks': 'gaussian_residual'}
+    """
+    model = tables.get("model")
+    if not isinstance(model, Mapping):
+        return dict(tables)
+    defaults: Table
+    if model.get("name") == "gan" and model.get("generator"):
+        defaults = {"objective": "non_saturating"}
+    elif name_of(model.get("networks")) == "gaussian_residual":
+        defaults = {"latent": 128, "objective": {"name": "adc", "adjusted": True, "penalty": 0.02, "guidance": 0.3}}
+    else:
+        return dict(tables)
+    objective = model.get("objective")
+    if isinstance(objective, Mapping) and "name" not in objective:
+        model = {**model, "objective": Choice.model_validate(defaults["objective"]).model_dump() | dict(objective)}
+    return {**tables, "model": {**defaults, **model}}
 
 
 def has_default_networks(tables: Tables) -> bool:
@@ -35,7 +55,7 @@ def has_default_networks(tables: Tables) -> bool:
 
 
 def with_fedsyn_networks(tables: Table) -> Table:
-    """Return the tables with these defaults, where they apply and nothing else is written.
+    """Return the tables with FedSyn's default networks and their settings, where these apply and are not written.
 
     >>> training = {"method": "fedsyn", "optimizer": {"lr": 0.01}}
     >>> with_fedsyn_networks({"model": {"name": "gan"}, "training": training})["training"]["optimizer"]
