@@ -29,7 +29,7 @@ from fedgen.models.objectives import Call, FurtherLoss
 from fedgen.training.trainer import Trainer, derive_seeds
 
 DEFAULT_WEIGHT = 3.0
-"""It was chosen on validation data of MNIST, on which 8 is as good."""
+"""The result hardly depends on it: 3 and 8 score alike on validation data of MNIST."""
 
 MOST_PAIRS = 1024
 """The number of pairs that a client prepares for a round. Longer local training goes through them again."""
@@ -41,8 +41,8 @@ MEASURED_SAMPLES = 32
 def default_weight(model: Model, run_info: RunInfo) -> float:
     """Return the weight for a generator that clients share.
 
-    It is 0 with privacy or secure aggregation, where replay has shown no gain (docs/benchmarks/fedsyn.md), and for a
-    generator that cannot repeat its samples.
+    It is 0 with privacy or secure aggregation, and for a generator that is unconditional or cannot repeat its samples.
+    It is also 0 for tables, BatchNorm and class statistics, which gain nothing from it (docs/benchmarks/fedsyn.md).
     """
     gan = model.skeleton
     if run_info.private or run_info.noisy_updates or run_info.min_clients_per_sum:

@@ -17,7 +17,7 @@ STEPS = 12
 CONDITIONAL_OBJECTIVES = ("adc", "acgan", "projection")
 
 TABLES = ("model", "training", "privacy")
-"""The tables that decide whether these apply."""
+"""The tables that decide whether an experiment gets the default networks."""
 
 
 def with_gan_defaults(tables: Mapping[str, object]) -> Table:
